@@ -68,6 +68,7 @@ pub extern "C-unwind" fn _PG_init() {
         agent::parameters::note_message(message);
         members::replaced_pages::note_message(message);
     });
+    pg::intercept::stream_request::install(wal::repeated_segment::first_needed);
     members::role::init();
     session::gate::init(lifecycle::is_stopping);
     session::login::init(session::gate::admit_client);

@@ -10,10 +10,9 @@ biha:
   vars:
     biha_postgresql_version: 15
     biha_packages:
-      - postgresql-15-biha_0.7.0-1_amd64.deb
+      - postgresql-15-biha_0.8.0-1_amd64.deb
     biha_pgdata: /var/lib/postgresql/biha
     biha_http_listen: "*:8008"
-    biha_durability: async
     biha_settings: |
       max_connections = 120
       work_mem = '8MB'

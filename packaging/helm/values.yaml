@@ -17,7 +17,7 @@ tls:
 # [] removes the rules, so that every role with a password can log in. null leaves the cluster's rules as they are.
 pgHba: null
 
-# async, node or site, optionally followed by ",continue". Empty leaves the cluster's level as it is; a new cluster has async.
+# async, node or site, optionally followed by ",continue". Empty leaves the cluster's level as it is; a new cluster has node,continue.
 # A change restarts the pods one at a time.
 durability: ""
 # Settings of PostgreSQL, such as shared_buffers: 1GB

@@ -49,6 +49,7 @@ sed -i "/biha_settings/,\$d; s|biha_pgdata: .*|biha_pgdata: $data|" "$inventory"
 cat >>"$inventory" <<INVENTORY
     biha_patroni_file: /etc/patroni/config.yml
     biha_config_file: $etc/postgresql.conf
+    biha_conversion_options: [--accept=synchronous]
 INVENTORY
 
 on db3 'systemd-run -q -u obstacle python3 -m http.server 5433'

@@ -46,7 +46,7 @@ use crate::health;
 use crate::hooks::callbacks::Callbacks;
 use crate::hooks::event_command;
 use crate::pg::task::{Launcher, Task, shortage};
-use crate::pg::{process, recovery, scheduler, wait, worker, xlog};
+use crate::pg::{postmaster, process, recovery, scheduler, wait, worker, xlog};
 use crate::settings::log_level::AGENT;
 use crate::wal::{rate, report};
 
@@ -67,6 +67,7 @@ pub fn register() {
 pub extern "C-unwind" fn biha_agent_main(_argument: pg_sys::Datum) {
     worker::handle_signals();
     board::latches().agent.store(process::my_latch(), Ordering::SeqCst);
+    board::gate().agent_pid.store(postmaster::my_pid(), Ordering::SeqCst);
     // The previous agent may have exited during a promotion.
     board::agent().suspends_apply_delay.store(false, Ordering::SeqCst);
     Agent::new().run();

@@ -3,7 +3,12 @@
 //! PostgreSQL lets a waiting commit go when a standby reports that it has flushed WAL (syncrep.c:SyncRepReleaseWaiters).
 //! If the setting asks for fewer standbys, those that are left have reported long ago. They report again only after new
 //! WAL, which nobody writes if every session waits, or after `wal_receiver_status_interval` (10 s).
+//!
+//! A leader that is cut off never learns that it has been replaced. Its waiting commits would keep their clients from the new leader, so
+//! those clients are disconnected. The processes keep waiting, and their rows stay invisible, until the standbys have the commits or
+//! the server restarts.
 
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use biha_core::{Lsn, Millis};
@@ -14,6 +19,8 @@ use crate::pg::{backends, clock, recovery, settings, xlog};
 /// The WAL senders read the setting each for itself, so this is repeated for a while.
 const PERIOD: Duration = Duration::from_millis(50);
 const REPEAT_DURATION: Duration = Duration::from_secs(2);
+/// The clients of waiting commits are disconnected after so many election timeouts without a lease.
+const FENCED_TIMEOUTS: Millis = 3;
 
 /// Writes a little WAL after such a change, so that the standbys report.
 #[derive(Default)]
@@ -22,6 +29,8 @@ pub struct SyncWaits {
     changed_at: Option<Instant>,
     /// The position for which the oldest commit waits, and since when.
     oldest: Option<(Lsn, Millis)>,
+    /// Since when commits wait without a lease, and the sessions whose clients were disconnected in that time.
+    fenced: Option<(Millis, Vec<i32>)>,
 }
 
 impl SyncWaits {
@@ -36,6 +45,7 @@ impl SyncWaits {
         if let Some((_, since)) = self.oldest {
             board::commits().note_wait(since);
         }
+        self.release_clients();
         let names = settings::get(c"synchronous_standby_names").unwrap_or_default();
         if names != self.names {
             self.names = names;
@@ -47,5 +57,29 @@ impl SyncWaits {
         if self.changed_at.is_some() && !backends::sessions().waiting.is_empty() {
             xlog::log_running_transactions();
         }
+    }
+
+    /// Disconnects the clients of commits that wait on a leader without a lease, and cancels the statements that wait for locks
+    /// behind such commits.
+    fn release_clients(&mut self) {
+        let (gate, now) = (board::gate(), clock::boottime());
+        if self.oldest.is_none() || gate.seems_open() || gate.sync_standbys.load(SeqCst) == 0 {
+            self.fenced = None;
+            return;
+        }
+        let (since, released) = self.fenced.get_or_insert((now, Vec::new()));
+        if now < *since + FENCED_TIMEOUTS * Millis::from(gate.election_timeout.load(SeqCst)) {
+            return;
+        }
+        let mut waiting = backends::sessions().waiting;
+        waiting.retain(|pid| !released.contains(pid));
+        if !waiting.is_empty() {
+            pgrx::log!(
+                "biha: disconnecting the clients of {} commits that wait for standbys, because this node has no quorum",
+                waiting.len()
+            );
+        }
+        waiting.iter().copied().chain(backends::waiting_for_locks()).for_each(backends::cancel);
+        released.extend(waiting);
     }
 }

@@ -50,6 +50,8 @@ pub struct CommitGate {
     pub lossless_required: AtomicBool,
     /// Process ID of the controller, which may end a session's wait for standbys; 0 if there is none.
     pub controller_pid: AtomicI32,
+    /// Process ID of the agent, which may disconnect the client of a session that waits for standbys; 0 before its first start.
+    pub agent_pid: AtomicI32,
     /// Locked by the controller for as long as it lives. If it is killed it cannot close the gate itself, but the
     /// kernel marks the mutex.
     pub controller_alive: RobustMutex,

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::ManuallyDrop;
 
 use biha_core::{
-    Ancestry, ClusterConfig, FailoverEstimate, Heard, HistoryEntry, Incarnation, Lsn, Millis, MissingWal,
-    NodeError, NodeId, NodeState, Position, ProbeFailure, ReplayOutlook, Stamp, Standing, SyncRule, Term,
-    ancestry,
+    Ancestry, ClusterConfig, FailoverEstimate, Heard, HistoryEntry, Impairment, Incarnation, Lsn, Millis,
+    MissingWal, NodeError, NodeId, NodeState, Position, ProbeFailure, ReplayOutlook, Stamp, Standing,
+    SyncRule, Term, ancestry,
 };
 use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 use serde::{Deserialize, Serialize};
@@ -86,10 +86,12 @@ pub struct Status {
     pub discarded_wal: Option<MissingWal>,
     /// This node leads, and its predecessor has sealed the WAL at this position.
     pub predecessors_seal: Option<Position>,
-    /// See [`biha_core::View::raises_durability`].
-    pub raises_durability: bool,
-    /// A referee has removed acknowledged commits that no follower has received.
-    pub lacks_second_copy: bool,
+    /// Why commits are less durable than the configuration says, according to the leader.
+    pub impairment: Option<Impairment>,
+    /// On a follower: how many commits on the leader have lowered `synchronous_commit`.
+    pub leaders_lowered_commits: u64,
+    /// See [`biha_core::Node::standbys_without_replay`].
+    pub standbys_without_replay: BTreeSet<NodeId>,
     /// On the leader: the members to which a switchover would have to wait, each with the reason.
     pub switchover_obstacles: BTreeMap<NodeId, String>,
     /// See [`biha_core::Node::active_followers`].
@@ -142,17 +144,25 @@ impl Status {
         self.standings.is_empty() && self.replay.is_slow(id, &self.config.settings)
     }
 
+    /// A member in the form that forecasts take.
+    pub fn heard(&self, member: &MemberStatus) -> Heard {
+        let &MemberStatus { id, state, position, .. } = member;
+        let has_failed = state == NodeState::NodeError || self.is_stalled(id);
+        let confirms = !has_failed && !self.standbys_without_replay.contains(&id);
+        Heard { id, state, position, confirms, is_slow: self.is_slow(id), standing: self.standing(id) }
+    }
+
     /// The members whose loss would stop writes, each with the reason.
     pub fn indispensable(&self) -> Vec<(NodeId, String)> {
-        let heard = |&MemberStatus { id, state, position, .. }: &MemberStatus| Heard {
-            id,
-            state,
-            position,
-            is_slow: self.is_slow(id),
-            standing: self.standing(id),
-        };
-        let losses = self.config.losses(&self.members.iter().map(heard).collect::<Vec<_>>());
+        let heard: Vec<Heard> = self.members.iter().map(|member| self.heard(member)).collect();
+        let losses = self.config.losses(&heard, self.impairment);
         losses.into_iter().filter(|(_, loss)| !loss.writes).map(|(id, loss)| (id, loss.text)).collect()
+    }
+
+    /// See [`biha_core::ClusterConfig::missing_standbys`].
+    pub fn missing_standbys(&self) -> Option<biha_core::MissingStandbys> {
+        self.config
+            .missing_standbys(&self.members.iter().map(|member| self.heard(member)).collect::<Vec<_>>())
     }
 
     /// How long a failover would take now; `None` if no follower would take over and accept writes.
@@ -169,9 +179,7 @@ impl Status {
 
     /// Does `max_loss` hold for all acknowledged commits?
     pub fn max_loss_is_in_force(&self) -> bool {
-        !self.raises_durability
-            && !self.lacks_second_copy
-            && self.config.max_loss_verdict().is_some_and(|(in_force, _)| in_force)
+        self.impairment.is_none() && self.config.max_loss_verdict().is_some_and(|(in_force, _)| in_force)
     }
 
     /// Does this member receive no WAL from the leader, although it hears the leader?

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::Ordering::SeqCst;
 
-use biha_core::{Envelope, Goodbye, Message, Millis, NodeId};
+use biha_core::{Envelope, Goodbye, Impairment, Lossless, Message, Millis, NodeId, View};
 use biha_health::incidents::Incidents;
 use biha_health::{Code, Problem, Severity, clients, keep_start_times, merge};
 use serde::{Deserialize, Serialize};
 
 use super::{Controller, server};
 use crate::board::{self, Status};
-use crate::health::{self, durability, view};
-use crate::pg::{activity, clock, internals};
+use crate::health::durability::Observations;
+use crate::health::{self, view};
+use crate::pg::{activity, clock, internals, xact};
 use crate::settings::guc;
 
 /// An unchanged report is repeated after so many ms, and forgotten after three times as many.
@@ -32,6 +33,8 @@ struct Report {
     passes_probe: bool,
     /// The version of the cluster parameters with which the server has failed after a restart.
     failed_version: Option<i32>,
+    /// Only those of the leader count.
+    durability: Observations,
 }
 
 #[derive(Default)]
@@ -62,7 +65,7 @@ impl Health {
     }
 
     /// Only a referee reports degraded durability as a problem of its own.
-    pub(super) fn lacks_second_copy(&self) -> bool {
+    fn lacks_second_copy(&self) -> bool {
         board::agent().has_removed_only_copy.load(SeqCst)
             || self.received.keys().any(|id| self.reports(*id, Code::DurabilityDegraded) == Some(true))
     }
@@ -82,6 +85,34 @@ impl Health {
 }
 
 impl Controller {
+    /// What the leader knows about the durability of its commits: this node's own observations if it leads, and otherwise the leader's report.
+    pub(super) fn observe_durability(&self, view: &View) -> Observations {
+        let only_copy = self.health.lacks_second_copy().then_some(Impairment::OnlyCopy);
+        if !view.state.is_leader() {
+            let report = view.leader.and_then(|leader| self.health.received.get(&leader));
+            let reported = report.map(|(_, report)| report.durability).unwrap_or_default();
+            return Observations { impairment: only_copy.or(reported.impairment), ..reported };
+        }
+        let config = self.node.config();
+        let is_enforced = config.enforces_sync_commit();
+        // These settings hold whatever `synchronous_commit` says.
+        let overrules_default =
+            config.settings.lossless == Lossless::Require || config.settings.max_loss.is_some();
+        let waits = is_enforced || config.settings.sync_sites_now > 0;
+        let impairment = if only_copy.is_some() {
+            only_copy
+        } else if waits && !overrules_default && !xact::commits_synchronously() {
+            Some(Impairment::LoweredDefault)
+        } else if view.raises_durability {
+            Some(Impairment::CatchingUp)
+        } else if is_enforced && view.relies_on_referees {
+            Some(Impairment::OnlyReferees)
+        } else {
+            None
+        };
+        Observations { impairment, lowered_commits: board::commits().lowered.load(SeqCst) }
+    }
+
     /// Takes note of a member's message. Messages of other nodes are ignored.
     pub(super) fn take_health(&mut self, envelope: &Envelope) {
         match &envelope.message {
@@ -140,6 +171,10 @@ impl Controller {
             incidents: self.incidents.record().clone(),
             passes_probe: self.probe.passes(),
             failed_version: board::parameters::own_failure(),
+            durability: Observations {
+                impairment: status.impairment,
+                lowered_commits: board::commits().lowered.load(SeqCst),
+            },
         };
         let bytes = loop {
             let bytes = serde_json::to_vec(&report).unwrap_or_default();
@@ -174,7 +209,7 @@ impl Controller {
         });
         let only_copy = board::agent().has_removed_only_copy.load(SeqCst).then(|| {
             let remedy = "No other node could take over. Start the missing follower, or add a new follower.";
-            Problem::new(Code::DurabilityDegraded, Severity::Error, durability::ONLY_COPY, remedy)
+            Problem::new(Code::DurabilityDegraded, Severity::Error, Impairment::OnlyCopy.reason(), remedy)
         });
         let stalled = self.probe.stalled.map(|wait| {
             clients::stalled_io(

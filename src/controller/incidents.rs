@@ -11,7 +11,9 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
 
-use biha_core::{ClusterId, DoubtChange, Event, EventKind, Input, Level, Merge, NodeId, NodeState};
+use biha_core::{
+    ClusterId, DoubtChange, Event, EventKind, Impairment, Input, Level, Merge, NodeId, NodeState,
+};
 use biha_health::incidents::{Change, Incidents, RECORD, StoredIncidents};
 use biha_health::losses::{NEW_LOSSES, Succession};
 use biha_io::record::Loaded;
@@ -20,7 +22,6 @@ use pgrx::warning;
 use super::Controller;
 use crate::board::incidents::Published;
 use crate::board::{self, Status};
-use crate::health::durability;
 use crate::pg::{clock, worker};
 use crate::settings::guc;
 
@@ -130,7 +131,9 @@ impl IncidentKeeper {
         let Some(own) = status.members.iter().find(|member| member.id == status.node) else { return };
         let has_stated = file.last_statement.is_some_and(|last| last.term == status.term);
         if own.state == NodeState::LeaderRw || own.state.is_leader() && has_stated {
-            let is_synchronous = durability::verdict(status).in_force > Level::Async
+            // A leader that is elected without the referee's copy records that loss itself.
+            let impairment = status.impairment.filter(|cause| *cause != Impairment::OnlyReferees);
+            let is_synchronous = status.config.durability(impairment).in_force > Level::Async
                 && board::commits().lowered.load(Relaxed) == 0;
             let epoch = status.config.version.epoch;
             file.last_statement =

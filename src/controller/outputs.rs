@@ -51,7 +51,7 @@ impl Controller {
                 }
                 Output::Reply(request, result) => {
                     // A caller who has raised the durability must see the new verdict.
-                    if self.published.raises_durability {
+                    if self.published.impairment.is_some() {
                         self.publish();
                     }
                     board::mailbox::answer(request, &result);

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use biha_core::{
-    ConfigVersion, HistoryEntry, Millis, NodeId, NodeState, ProbeFailure, Stamp, Standing, SyncRule, Term,
-    View,
+    ConfigVersion, HistoryEntry, Impairment, Millis, NodeId, NodeState, ProbeFailure, Stamp, Standing,
+    SyncRule, Term, View,
 };
 use pgrx::log;
 
@@ -30,7 +30,7 @@ pub(super) struct Essentials {
     service_mode: bool,
     lease_renewable: bool,
     handover_has_begun: bool,
-    pub(super) raises_durability: bool,
+    pub(super) impairment: Option<Impairment>,
     wal_sources: BTreeMap<NodeId, NodeId>,
     sync: SyncRule,
     standings: BTreeMap<NodeId, Standing>,
@@ -128,7 +128,7 @@ impl Controller {
             service_mode: config.settings.service_mode,
             lease_renewable: view.lease_renewable,
             handover_has_begun: view.handover_has_begun,
-            raises_durability: view.raises_durability,
+            impairment: self.observe_durability(view).impairment,
             wal_sources: view.wal_sources.clone(),
             sync: view.sync.clone(),
             standings: self.node.standings(),
@@ -140,6 +140,7 @@ impl Controller {
 
     fn status(&self, view: View, now: Millis) -> Status {
         let hard = self.node.hard();
+        let durability = self.observe_durability(&view);
         let max_loss = self.commit_rule.max_loss.as_ref().filter(|_| view.state.is_leader());
         let members = view.members.into_iter().map(|m| MemberStatus {
             id: m.id,
@@ -172,8 +173,9 @@ impl Controller {
             awaited_wal: view.awaited_wal,
             discarded_wal: view.discarded_wal,
             predecessors_seal: view.predecessors_seal,
-            raises_durability: view.raises_durability,
-            lacks_second_copy: self.health.lacks_second_copy(),
+            impairment: durability.impairment,
+            leaders_lowered_commits: durability.lowered_commits,
+            standbys_without_replay: self.node.standbys_without_replay(),
             switchover_obstacles: self.node.switchover_obstacles(),
             active_followers: self.node.active_followers(),
             standings: self.node.standings(),

@@ -9,7 +9,7 @@ use crate::agent::receive::receiver::synchronous_standby_names;
 use crate::board;
 use crate::files::referee;
 use crate::lifecycle;
-use crate::pg::{clock, settings, slots, status, walsender};
+use crate::pg::{clock, settings, slots, status, walsender, xact};
 use crate::session::gate::max_loss;
 use crate::settings::guc;
 
@@ -40,6 +40,7 @@ impl Controller {
             replay: lifecycle::held_replay().unwrap_or(read.replay),
             sync_flushed: synced,
             counts_former_standbys: counts_others,
+            commits_await_replay: xact::commits_await_replay(),
             ..read
         };
         self.tell_server(server);

@@ -50,7 +50,13 @@ pub fn problems() -> Vec<Problem> {
 pub fn checked_problems(status: &Status, checks: &Checks) -> Vec<Problem> {
     let leads = status.leader == Some(status.node);
     let waiting = board::commits().long_wait().filter(|wait| wait.end > checks.began).map(|wait| {
-        let remedy = "Start, repair or add followers. To see which nodes are missing";
+        let remedy = match status.standbys_without_replay.is_empty() {
+            true => "Start, repair or add followers. To see which nodes are missing",
+            false => {
+                "With synchronous_commit = remote_apply, referees and followers whose replay is delayed or paused confirm nothing. Start, \
+                 repair or add other followers. To see which nodes are missing"
+            }
+        };
         let problem = Problem::new(
             Code::CommitsWaiting,
             Severity::Critical,

@@ -91,12 +91,32 @@ pub fn cancel(pid: i32) {
 
 /// The processes that wait for a lock on a table or an index.
 pub fn waiting_for_tables() -> Vec<i32> {
-    let event = pg_sys::PG_WAIT_LOCK | pg_sys::LockTagType::LOCKTAG_RELATION;
+    waiting_for(|event| event == pg_sys::PG_WAIT_LOCK | pg_sys::LockTagType::LOCKTAG_RELATION)
+}
+
+/// The processes that wait for any heavyweight lock.
+pub fn waiting_for_locks() -> Vec<i32> {
+    waiting_for(is_lock_wait)
+}
+
+/// Whether this process waits for a heavyweight lock. Async-signal-safe.
+pub fn own_waits_for_lock() -> bool {
+    // SAFETY: MyProc is null or points to this process's PGPROC.
+    unsafe { pg_sys::MyProc.as_ref().is_some_and(|process| is_lock_wait(process.wait_event_info)) }
+}
+
+fn is_lock_wait(event: u32) -> bool {
+    /// The bits of a wait event that name its class.
+    const CLASS: u32 = 0xFF00_0000;
+    event & CLASS == pg_sys::PG_WAIT_LOCK
+}
+
+fn waiting_for(is_wanted: impl Fn(u32) -> bool) -> Vec<i32> {
     // SAFETY: as in `sessions`.
     let waits = compat::backends().map(|process| unsafe {
         ((&raw const (*process).pid).read_volatile(), (&raw const (*process).wait_event_info).read_volatile())
     });
-    waits.filter(|(pid, awaited)| *pid > 0 && *awaited == event).map(|(pid, _)| pid).collect()
+    waits.filter(|(pid, event)| *pid > 0 && is_wanted(*event)).map(|(pid, _)| pid).collect()
 }
 
 /// `None` if the process is no background worker.

@@ -61,6 +61,17 @@ pub fn socket() -> Option<std::os::fd::RawFd> {
     unsafe { pg_sys::MyProcPort.cast::<std::os::fd::RawFd>().as_ref() }.copied().filter(|fd| *fd >= 0)
 }
 
+/// Shuts the connection down, so that the client learns nothing more. Async-signal-safe.
+pub fn disconnect() {
+    let Some(socket) = socket() else { return };
+    // SAFETY: the descriptor stays open. The interrupted code may be about to read `errno`.
+    unsafe {
+        let errno = *libc::__errno_location();
+        libc::shutdown(socket, libc::SHUT_RDWR);
+        *libc::__errno_location() = errno;
+    }
+}
+
 /// The addresses of the client and of the server, if this process has a TCP connection. This does not allocate.
 pub fn addresses() -> Option<(SocketAddr, SocketAddr)> {
     // SAFETY: the descriptor is open, and is not closed here.

@@ -67,6 +67,13 @@ pub fn holds_temporary() -> bool {
     slot.is_some_and(|slot| slot.data.persistency == pg_sys::ReplicationSlotPersistency::RS_TEMPORARY)
 }
 
+/// The name of the slot that this process holds.
+pub fn held_name() -> Option<String> {
+    // SAFETY: the pointer is null or the slot that this process holds, whose name never changes.
+    let slot = unsafe { pg_sys::MyReplicationSlot.as_ref() }?;
+    Some(pgrx::name_data_to_str(&slot.data.name).to_owned())
+}
+
 /// A logical slot that stays until somebody drops it.
 #[derive(Clone, Debug)]
 pub struct Logical {

@@ -2,9 +2,13 @@
 
 use std::cell::Cell;
 use std::ffi::{CStr, c_int, c_void};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use biha_core::wal::record_end;
 use biha_core::{Lsn, Millis};
 use pgrx::pg_sys;
+
+use super::xlog;
 
 unsafe extern "C-unwind" {
     /// Declared here to be called without pgrx's error boundary: it only reads this process's memory and raises no
@@ -127,6 +131,12 @@ pub fn commits_synchronously() -> bool {
     unsafe { pg_sys::synchronous_commit >= pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_REMOTE_FLUSH as i32 }
 }
 
+/// Whether a commit of this transaction waits until the synchronous standbys have replayed it.
+pub fn commits_await_replay() -> bool {
+    // SAFETY: this is a plain variable of this process.
+    unsafe { pg_sys::synchronous_commit == pg_sys::SyncCommitLevel::SYNCHRONOUS_COMMIT_REMOTE_APPLY as i32 }
+}
+
 /// Makes the commit of this transaction wait for the synchronous standbys, as `SET LOCAL synchronous_commit = on`
 /// would.
 pub fn commit_synchronously() {
@@ -195,11 +205,27 @@ pub fn commit_end() -> Lsn {
     Lsn(unsafe { pg_sys::XactLastCommitEnd })
 }
 
-/// How far the WAL is on this server's own disk. When PostgreSQL calls the callback for a prepared transaction, that
-/// includes the transaction's record.
+/// How far the WAL is on this server's own disk.
 pub fn flushed() -> Lsn {
     // SAFETY: the function reads shared memory and must not be called in recovery, where no transaction writes.
     Lsn(unsafe { pg_sys::GetFlushRecPtr(std::ptr::null_mut()) })
+}
+
+/// The value of [`wal_bytes`] before this transaction's PREPARE record.
+static BYTES_BEFORE_PREPARE: AtomicU64 = AtomicU64::new(0);
+
+/// To be called at the event PRE_PREPARE.
+pub fn note_prepare() {
+    BYTES_BEFORE_PREPARE.store(wal_bytes(), Relaxed);
+}
+
+/// At the event PREPARE: the end of the transaction's record. PostgreSQL has only its start by then, so the end follows from the bytes
+/// that were written since [`note_prepare`]. If those include other records, the result is a later position that is flushed.
+pub fn prepare_end() -> Lsn {
+    // SAFETY: this is a plain variable of this process.
+    let start = Lsn(unsafe { pg_sys::ProcLastRecPtr });
+    let length = wal_bytes().wrapping_sub(BYTES_BEFORE_PREPARE.load(Relaxed));
+    record_end(start, length, xlog::PAGE, xlog::segment_size()).min(flushed())
 }
 
 /// Ends this session at its next check for interrupts, without telling the client anything more. PostgreSQL's

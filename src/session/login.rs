@@ -16,7 +16,7 @@ use crate::pg::intercept::source_view;
 use crate::pg::report::ToPostgres;
 use crate::pg::{compat, probe_session};
 use crate::session::gate::{hold, logins};
-use crate::session::{consumer, consumer_limits, exit, incremental_backup, outcomes};
+use crate::session::{consumer, consumer_limits, exit, incremental_backup, outcomes, standby_identity};
 
 /// The role with which members and bihactl connect.
 const USER: &CStr = c"biha_replication_user";
@@ -70,6 +70,13 @@ unsafe extern "C-unwind" fn authenticated(port: *mut pg_sys::Port, status: c_int
         Diagnostic::new("the database system is shutting down")
             .report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW);
     }
+    // SAFETY: this process has a client.
+    let (user, database) = unsafe { compat::client_names() };
+    // SAFETY: these are plain variables of this process.
+    let (sends_wal, has_database) = unsafe { (pg_sys::am_walsender, pg_sys::am_db_walsender) };
+    if sends_wal {
+        standby_identity::check(user.as_c_str() == USER && !has_database);
+    }
     // SAFETY: PostgreSQL passes this process's connection, which it has just authenticated.
     let name = unsafe { compat::authenticated_name(port) };
     // SAFETY: the pointer is not null, and the text lives as long as the session.
@@ -78,8 +85,6 @@ unsafe extern "C-unwind" fn authenticated(port: *mut pg_sys::Port, status: c_int
         source_view::install();
         return;
     }
-    // SAFETY: this process has a client.
-    let (user, database) = unsafe { compat::client_names() };
     // An election may need another member's connection, and operators must be able to watch it.
     if user.as_c_str() != USER && database.to_bytes() != role::DATABASE.as_bytes() {
         logins::await_leader();
@@ -87,8 +92,6 @@ unsafe extern "C-unwind" fn authenticated(port: *mut pg_sys::Port, status: c_int
     if let Some(admit) = ADMIT.get() {
         admit();
     }
-    // SAFETY: these are plain variables of this process.
-    let (sends_wal, has_database) = unsafe { (pg_sys::am_walsender, pg_sys::am_db_walsender) };
     if sends_wal {
         consumer_limits::admit(has_database);
     }

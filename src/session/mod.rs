@@ -11,4 +11,5 @@ mod guard;
 mod incremental_backup;
 pub mod login;
 pub mod outcomes;
+mod standby_identity;
 pub mod utility;

@@ -31,6 +31,9 @@ static IN_FORCE: AtomicBool = AtomicBool::new(false);
 /// Whether `default_transaction_read_only` is on in this process only because of [`LOOKS_READ_ONLY`].
 static IMPOSED: AtomicBool = AtomicBool::new(false);
 
+/// Whether `synchronous_standby_names` stays empty in this process.
+static NAMES_IGNORED: AtomicBool = AtomicBool::new(false);
+
 /// Defines the settings. Called in `_PG_init`.
 pub fn register() {
     let flags = GucFlags::NO_SHOW_ALL | GucFlags::DISALLOW_IN_AUTO_FILE;
@@ -81,6 +84,12 @@ pub fn put_in_force() {
     IN_FORCE.store(true, Ordering::Relaxed);
 }
 
+/// Empties `synchronous_standby_names` in this process, whatever later reloads bring.
+pub fn ignore_standby_names() {
+    NAMES_IGNORED.store(true, Ordering::Relaxed);
+    assign(c"synchronous_standby_names", c"".as_ptr(), pg_sys::GucSource::PGC_S_OVERRIDE);
+}
+
 /// Whether an assign hook in this process is to change PostgreSQL's setting. It must not in a parallel worker, which
 /// copies all settings of its leader one by one.
 fn changes_postgresql() -> bool {
@@ -91,7 +100,7 @@ fn changes_postgresql() -> bool {
 /// Sets `synchronous_standby_names` in such a way that no configuration file can change it: it belongs to biha.
 #[pg_guard]
 unsafe extern "C-unwind" fn names_assigned(names: *const c_char, _extra: *mut c_void) {
-    if changes_postgresql() && !names.is_null() {
+    if changes_postgresql() && !names.is_null() && !NAMES_IGNORED.load(Ordering::Relaxed) {
         assign(c"synchronous_standby_names", names, pg_sys::GucSource::PGC_S_OVERRIDE);
     }
 }

@@ -239,10 +239,12 @@ fn set_sync_sites(count: Option<i32>) -> bool {
 
 /// Warns if the chosen level is not in force after a change.
 pub(super) fn warn_if_not_in_force(config: &ClusterConfig) {
-    let verdict = config.durability();
+    let verdict = config.durability(None);
     // The other site receives the earlier commits within moments.
     let catches_up = config.settings.sync_sites_behind && config.has_other_site();
-    if verdict.in_force < verdict.level && !catches_up {
+    // A single node is no reason for a warning at each change, if nobody has asked for more.
+    let is_single = config.settings.has_default_level() && !config.can_have_standbys();
+    if verdict.in_force < verdict.level && !catches_up && !is_single {
         warning!("{}", verdict.text);
     }
 }

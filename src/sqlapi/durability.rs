@@ -29,7 +29,7 @@ fn durability() -> TableIterator<
     'static,
     (name!(level, String), name!(when_unavailable, String), name!(in_force, String), name!(verdict, String)),
 > {
-    let DurabilityVerdict { level, when_unavailable, in_force, text } = verdict(&published_status());
+    let DurabilityVerdict { level, when_unavailable, in_force, text, .. } = verdict(&published_status());
     TableIterator::once((
         level.name().to_owned(),
         when_unavailable.name().to_owned(),

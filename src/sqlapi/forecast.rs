@@ -8,7 +8,7 @@ use pgrx::prelude::*;
 
 use super::published_status;
 use super::read::{bigint, sql_id, state_now};
-use crate::board::{MemberStatus, Status};
+use crate::board::Status;
 use crate::files::paths;
 use crate::health::durability;
 
@@ -17,13 +17,7 @@ const PROMOTION: Millis = 300;
 
 /// The members as they are known now.
 pub(super) fn heard(status: &Status) -> Vec<Heard> {
-    let member = |m: &MemberStatus| Heard {
-        id: m.id,
-        state: state_now(status, m),
-        position: m.position,
-        is_slow: status.is_slow(m.id),
-        standing: status.standing(m.id),
-    };
+    let member = |member| Heard { state: state_now(status, member), ..status.heard(member) };
     status.members.iter().map(member).collect()
 }
 
@@ -79,21 +73,14 @@ fn resilience() -> TableIterator<
         name!(result, String),
     ),
 > {
-    let mut status = published_status();
+    let status = published_status();
     let (heard, verdict) = (heard(&status), durability::verdict(&status));
-    if status.raises_durability {
-        // The earlier commits can still be lost as in an asynchronous cluster.
-        status.config.settings.sync_standbys = 0;
-    }
-    let sites = status.config.site_losses(&heard);
-    let rows = status.config.losses(&heard).into_iter().map(|(lost, mut loss)| {
+    let sites = status.config.site_losses(&heard, status.impairment);
+    let rows = status.config.losses(&heard, status.impairment).into_iter().map(|(lost, mut loss)| {
         if let Some((site, whole)) = sites.iter().find(|(site, _)| site == status.config.site_of(lost)) {
             loss.text = format!("{}. Without all of site {site}, {}", loss.text, whole.text);
         }
-        if status.lacks_second_copy && status.leader == Some(lost) {
-            (loss.writes, loss.leader, loss.text) =
-                (false, None, format!("no node can lead: {}", durability::ONLY_COPY));
-        } else if verdict.level > Level::Async && status.leader == Some(lost) {
+        if verdict.level > Level::Async && status.leader == Some(lost) {
             loss.text = format!("{} ({})", loss.text, verdict.text);
         }
         let leader: Option<NodeId> = loss.leader;
@@ -115,9 +102,10 @@ fn site_resilience() -> TableIterator<
     ),
 > {
     let status = published_status();
-    let rows = status.config.site_losses(&heard(&status)).into_iter().map(|(site, loss)| {
-        let leader: Option<NodeId> = loss.leader;
-        (site, loss.writes, leader.map(sql_id), bigint(loss.bytes), loss.text)
-    });
+    let rows =
+        status.config.site_losses(&heard(&status), status.impairment).into_iter().map(|(site, loss)| {
+            let leader: Option<NodeId> = loss.leader;
+            (site, loss.writes, leader.map(sql_id), bigint(loss.bytes), loss.text)
+        });
     TableIterator::new(rows.collect::<Vec<_>>())
 }

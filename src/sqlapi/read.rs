@@ -157,16 +157,15 @@ fn lossless(status: &Status) -> (bool, String) {
     if config.settings.is_relaxed() {
         why = format!("{why}; {}", config.settings.commits_wait_for());
     }
-    let lowered = durability::lowered_commits().filter(|_| lossless && config.enforces_sync_commit());
+    let lowered = durability::lowered_commits(status).filter(|_| lossless && config.enforces_sync_commit());
     let verdict = durability::verdict(status);
-    match lowered {
-        _ if verdict.level > Level::Async => {
+    match (verdict.impairment, lowered) {
+        (_, lowered) if verdict.level > Level::Async => {
             (verdict.in_force >= verdict.level && lowered.is_none(), verdict.text)
         }
-        _ if status.lacks_second_copy && lossless => (false, durability::ONLY_COPY.to_owned()),
-        _ if status.raises_durability => (false, durability::CATCHING_UP.to_owned()),
-        Some(exception) => (false, format!("{why}; {exception}")),
-        None => (lossless, why),
+        (Some(impairment), _) => (false, impairment.reason().to_owned()),
+        (None, Some(exception)) => (false, format!("{why}; {exception}")),
+        (None, None) => (lossless, why),
     }
 }
 

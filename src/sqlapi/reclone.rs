@@ -27,7 +27,7 @@ fn reclone_follower() -> bool {
         }
         let mut members = heard(&status);
         members.retain(|member| member.state != NodeState::NodeError);
-        let losses = status.config.losses(&members);
+        let losses = status.config.losses(&members, status.impairment);
         if let Some((_, loss)) = losses.iter().find(|(id, loss)| *id == status.node && !loss.writes) {
             error_with_detail(
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,

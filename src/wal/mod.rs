@@ -13,6 +13,7 @@ pub mod lost;
 pub mod lost_outcomes;
 pub mod partial_segment;
 pub mod rate;
+pub mod repeated_segment;
 pub mod report;
 pub mod saved_slots;
 pub mod slots;
@@ -20,6 +21,8 @@ pub mod summaries;
 pub mod summary_merge;
 pub mod tail;
 
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::{fs, io};
 
@@ -27,6 +30,7 @@ use biha_core::{Diagnostic, Timeline};
 
 use crate::pg::control::ControlFile;
 use crate::pg::walreader::{Files, WalReader};
+use crate::pg::xlog;
 
 /// PostgreSQL's directory for WAL, in the data directory.
 pub const DIR: &str = "pg_wal";
@@ -35,6 +39,22 @@ pub const DIR: &str = "pg_wal";
 pub fn install_segment(file: &Path, name: &str) -> io::Result<()> {
     fs::rename(file, Path::new(DIR).join(name))?;
     crate::files::sync_directory(DIR.as_ref())
+}
+
+/// Puts a segment that begins with `content` in place in one step. Each process needs a temporary name `unfinished` of its own.
+pub fn write_segment(unfinished: &str, name: &str, content: &[u8]) -> io::Result<()> {
+    let unfinished = Path::new(DIR).join(unfinished);
+    let file = File::create(&unfinished)?;
+    let written = content.len() as u64;
+    // The rest is zeros, on disk: a later write into the segment must not fail for want of space.
+    let zeros = vec![0; usize::try_from(xlog::segment_size().bytes() - written).unwrap_or(0)];
+    let filled = file.write_all_at(content, 0).and_then(|()| file.write_all_at(&zeros, written));
+    if let Err(error) = filled.and_then(|()| file.sync_all()) {
+        // On a full disk, PostgreSQL needs that space for its own file.
+        fs::remove_file(&unfinished)?;
+        return Err(error);
+    }
+    install_segment(&unfinished, name)
 }
 
 /// A reader of this node's WAL along the history of `timeline`. It needs no shared memory.

@@ -37,6 +37,49 @@ pub struct Durability {
     pub standbys_overridden: bool,
 }
 
+/// Who has chosen the level. The variants are stored as they are, so a new one comes last.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum LevelOrigin {
+    /// The cluster was created before version 0.8.0, and not all members have been upgraded yet.
+    #[default]
+    Unrecorded,
+    /// Nobody has, so the cluster has the default level.
+    Default,
+    /// An operator.
+    Operator,
+}
+
+/// Why commits are less durable than the configuration says. Only the leader can tell, and it informs the other members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Impairment {
+    /// The leader's default of `synchronous_commit` does not wait for standbys.
+    LoweredDefault,
+    /// A referee has removed acknowledged commits that no follower has received.
+    OnlyCopy,
+    /// The durability was raised, and standbys may still lack commits that were acknowledged before.
+    CatchingUp,
+    /// Referees have the second copy, but no other node with data is known to be able to apply it.
+    OnlyReferees,
+}
+
+impl Impairment {
+    /// The reason as a clause.
+    pub fn reason(self) -> &'static str {
+        match self {
+            Impairment::LoweredDefault => {
+                "the leader's synchronous_commit is below on, so commits wait for no standby"
+            }
+            Impairment::OnlyCopy => {
+                "a referee has removed WAL that no follower has received, so only the leader has those commits"
+            }
+            Impairment::CatchingUp => "the standbys have not received all earlier commits yet",
+            Impairment::OnlyReferees => {
+                "no other node with data is known to be able to apply a referee's WAL"
+            }
+        }
+    }
+}
+
 /// How durable commits are now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DurabilityVerdict {
@@ -48,6 +91,8 @@ pub struct DurabilityVerdict {
     pub in_force: Level,
     /// The same as a sentence, with the reason.
     pub text: String,
+    /// The reason, if it does not lie in the configuration.
+    pub impairment: Option<Impairment>,
 }
 
 impl Level {
@@ -98,6 +143,7 @@ impl FromStr for WhenUnavailable {
 impl Settings {
     /// Chooses a level, and ends all overrides. [`ClusterConfig::derive_standbys`] must follow.
     pub fn choose_durability(&mut self, level: Level, when: WhenUnavailable) {
+        self.level_origin = LevelOrigin::Operator;
         // Tools apply the level repeatedly, and must not remove a bound by that. A higher level replaces the bound.
         if level == Level::Async && self.max_loss.is_some() {
             return;
@@ -113,6 +159,30 @@ impl Settings {
         } else if self.lossless == Lossless::Off {
             self.lossless = Lossless::Warn;
         }
+    }
+
+    /// Sets the level of a cluster whose operator has chosen none. [`ClusterConfig::derive_standbys`] must follow.
+    pub fn apply_default_level(&mut self) {
+        self.choose_durability(Level::Node, WhenUnavailable::Continue);
+        self.level_origin = LevelOrigin::Default;
+    }
+
+    /// Whether the cluster has the default level because nobody has chosen what commits wait for. A leader of version 0.7.0 changes
+    /// the level without changing its origin.
+    pub fn has_default_level(&self) -> bool {
+        self.level_origin == LevelOrigin::Default
+            && self.durability == Durability { level: Level::Node, standbys_overridden: false }
+            && self.sync_standbys_min == 0
+    }
+
+    /// Whether these settings of a version before 0.8.0 are asynchronous for lack of a choice. Those versions do not record whether
+    /// `async` was chosen.
+    pub fn lacks_chosen_level(&self) -> bool {
+        self.level_origin == LevelOrigin::Unrecorded
+            && self.durability.level == Level::Async
+            && self.full_sync_standbys() == 0
+            && self.sync_sites == 0
+            && self.max_loss.is_none()
     }
 
     /// What commits do while standbys or sites are missing.
@@ -188,8 +258,30 @@ impl ClusterConfig {
         self.max_sync_sites(|_| true) > 0
     }
 
-    /// How durable commits are now.
-    pub fn durability(&self) -> DurabilityVerdict {
+    /// Whether another member than the leader could ever confirm commits.
+    pub fn can_have_standbys(&self) -> bool {
+        self.members.values().filter(|member| member.becomes_wal_voter()).count() > 1
+    }
+
+    /// How durable commits are now. This is the only judgment, from which all reports follow.
+    pub fn durability(&self, impairment: Option<Impairment>) -> DurabilityVerdict {
+        let verdict = self.configured_durability();
+        let Some(impairment) = impairment else { return verdict };
+        let subject = match self.settings.max_loss {
+            Some(bound) => format!("durability async: max_loss {bound}"),
+            None if verdict.in_force == Level::Async => return verdict,
+            // The other site has its own copy of earlier commits.
+            None if verdict.in_force == Level::Site && impairment == Impairment::CatchingUp => {
+                return verdict;
+            }
+            None => format!("durability {}", verdict.level.max(Level::Node).name()),
+        };
+        let text = format!("{subject} is not in force: {}", impairment.reason());
+        DurabilityVerdict { in_force: Level::Async, text, impairment: Some(impairment), ..verdict }
+    }
+
+    /// How durable commits are according to the members and the settings.
+    fn configured_durability(&self) -> DurabilityVerdict {
         let (level, when_unavailable) = (self.settings.durability.level, self.settings.when_unavailable());
         let (lossless, why) = self.lossless();
         let has_sites = self.has_other_site();
@@ -230,7 +322,7 @@ impl ClusterConfig {
             true => format!("durability {} is not in force: {why}", level.name()),
             false => format!("durability {}: {why}", in_force.name()),
         };
-        DurabilityVerdict { level, when_unavailable, in_force, text }
+        DurabilityVerdict { level, when_unavailable, in_force, text, impairment: None }
     }
 }
 
@@ -259,12 +351,15 @@ mod tests {
         {
             let config = config(members, Level::Node, WhenUnavailable::Wait);
             assert_eq!(
-                (config.settings.sync_standbys, config.durability().in_force),
+                (config.settings.sync_standbys, config.durability(None).in_force),
                 (standbys, Level::Node),
                 "{members}"
             );
         }
-        assert_eq!(config("aabbr", Level::Site, WhenUnavailable::Wait).durability().in_force, Level::Site);
+        assert_eq!(
+            config("aabbr", Level::Site, WhenUnavailable::Wait).durability(None).in_force,
+            Level::Site
+        );
     }
 
     #[test]
@@ -274,11 +369,11 @@ mod tests {
         assert_eq!((waits.settings.sync_standbys, continues.settings.sync_standbys), (1, 0));
         for config in [waits, continues] {
             assert_eq!(
-                config.durability().text,
+                config.durability(None).text,
                 "durability node is not in force: the cluster has no standby with a vote"
             );
         }
-        let verdict = config("aaa", Level::Site, WhenUnavailable::Wait).durability();
+        let verdict = config("aaa", Level::Site, WhenUnavailable::Wait).durability(None);
         assert_eq!(verdict.in_force, Level::Node);
         assert_eq!(
             verdict.text,

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 
 use crate::settings::{commits_wait_for, commits_wait_for_sites};
 use crate::{
-    ClusterConfig, Millis, Mode, NodeId, NodeState, Position, Shortfall, Standing, WhenUnavailable,
-    WriteNeeds,
+    ClusterConfig, Impairment, Millis, Mode, NodeId, NodeState, Position, Shortfall, Standing,
+    WhenUnavailable, WriteNeeds,
 };
 
 /// A member as it was last heard.
@@ -23,6 +23,19 @@ pub struct Heard {
     pub standing: Standing,
     /// It would leave the election to a follower that replays faster.
     pub is_slow: bool,
+    /// It would confirm commits as a synchronous standby: its stream works, and so does its replay if commits wait for that.
+    pub confirms: bool,
+}
+
+/// The synchronous standbys of a leader that has too few.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MissingStandbys {
+    /// How many work.
+    pub working: u32,
+    /// How many the leader needs.
+    pub needed: u32,
+    /// Whether `sync_standbys_min` forbids the leader to continue with those that work.
+    pub is_below_minimum: bool,
 }
 
 /// The chances of a member to lead next.
@@ -161,26 +174,31 @@ impl ClusterConfig {
         }
     }
 
-    /// What the loss of each member that is heard from would do now.
-    pub fn losses(&self, heard: &[Heard]) -> Vec<(NodeId, Loss)> {
+    /// What the loss of each member that is heard from would do now. `impairment` is that of the [`DurabilityVerdict`](crate::DurabilityVerdict).
+    pub fn losses(&self, heard: &[Heard], impairment: Option<Impairment>) -> Vec<(NodeId, Loss)> {
         let alive = heard.iter().filter(|member| member.state != NodeState::Unknown);
-        alive.map(|member| (member.id, self.loss(|id| id == member.id, heard))).collect()
+        alive.map(|member| (member.id, self.loss(|id| id == member.id, heard, impairment))).collect()
     }
 
     /// What the loss of each site would do now: of all its members at once.
-    pub fn site_losses(&self, heard: &[Heard]) -> Vec<(String, Loss)> {
+    pub fn site_losses(&self, heard: &[Heard], impairment: Option<Impairment>) -> Vec<(String, Loss)> {
         let sites = self.sites();
         let names: BTreeSet<&String> = sites.values().collect();
-        let loss = |name: &String| self.loss(|id| sites.get(&id) == Some(name), heard);
+        let loss = |name: &String| self.loss(|id| sites.get(&id) == Some(name), heard, impairment);
         names.into_iter().map(|name| (name.clone(), loss(name))).collect()
     }
 
     /// What would come of the loss of the members that are `lost`.
-    fn loss(&self, lost: impl Fn(NodeId) -> bool, heard: &[Heard]) -> Loss {
+    fn loss(&self, lost: impl Fn(NodeId) -> bool, heard: &[Heard], impairment: Option<Impairment>) -> Loss {
         let left: Vec<&Heard> =
             heard.iter().filter(|member| !lost(member.id) && member.state != NodeState::Unknown).collect();
         let leader = heard.iter().find(|member| member.state.is_leader());
         let leads = leader.is_some_and(|leader| lost(leader.id));
+        if let Some(cause @ (Impairment::OnlyCopy | Impairment::OnlyReferees)) = impairment.filter(|_| leads)
+        {
+            let text = format!("no node can lead: {}", cause.reason());
+            return Loss { writes: false, leader: None, bytes: 0, text };
+        }
         let next = match leads {
             true => {
                 let mut chances = self.successors(heard).into_iter();
@@ -190,26 +208,19 @@ impl ClusterConfig {
         };
         let new_leader =
             if leads { next.as_ref().map(|next| next.id) } else { leader.map(|leader| leader.id) };
-        let standbys = left.iter().filter(|member| {
-            Some(member.id) != new_leader && self.members.get(&member.id).is_some_and(|m| m.is_wal_voter())
-        });
-        let (standbys, wanted) = (standbys.count(), self.settings.sync_standbys as usize);
-        let missing: Vec<NodeId> = self
-            .wal_voters()
-            .filter(|id| Some(*id) != new_leader && !left.iter().any(|member| member.id == *id))
-            .collect();
-        let lowest = usize::try_from(self.settings.sync_standbys_min).unwrap_or(wanted);
-        let relaxes = standbys < wanted
-            && standbys >= lowest
-            && !self.relaxed(u32::try_from(standbys).unwrap_or(u32::MAX), &missing).is_empty();
+        let confirms = |id: &NodeId| left.iter().any(|member| member.id == *id && member.confirms);
+        let (confirming, missing): (Vec<NodeId>, Vec<NodeId>) =
+            self.wal_voters().filter(|id| Some(*id) != new_leader).partition(confirms);
+        let (standbys, wanted) = (confirming.len(), self.settings.sync_standbys as usize);
+        let relaxes = standbys < wanted && self.commits_continue_without(&missing);
         let sites = self.max_sync_sites(|id| left.iter().any(|member| member.id == id));
         let lacks_sites = sites < self.settings.sync_sites_now;
         // No more than the leader's site is lost here, and an election asks the other ones for their copies.
-        let has_copies = self.has_site_copies();
-        let keeps_all = self.lossless().0 || has_copies;
+        let has_copies = self.has_site_copies() && impairment.is_none();
+        let keeps_all = self.lossless().0 && impairment.is_none() || has_copies;
         let all = self.write_needs();
         let needs = WriteNeeds {
-            sync_standbys: if self.enforces_sync_commit() && !relaxes { wanted } else { 0 },
+            sync_standbys: 0,
             sync_sites: if self.settings.when_unavailable() == WhenUnavailable::Wait {
                 all.sync_sites
             } else {
@@ -218,7 +229,13 @@ impl ClusterConfig {
             ..all
         };
         let running = self.contributions(new_leader, |id| left.iter().any(|member| member.id == id));
-        let shortfall = needs.unmet_by(&running);
+        let lacks_standbys = self.enforces_sync_commit() && standbys < wanted && !relaxes;
+        let shortfall = match needs.unmet_by(&running) {
+            None | Some(Shortfall::Sites(..)) if lacks_standbys => {
+                Some(Shortfall::Standbys(standbys, wanted))
+            }
+            shortfall => shortfall,
+        };
         let has_quorum = !matches!(shortfall, Some(Shortfall::Votes(..)));
         let obstacle = match shortfall {
             _ if leader.is_none() => Some("there is no leader now".to_owned()),
@@ -242,7 +259,7 @@ impl ClusterConfig {
             )),
             None => None,
         };
-        let bound = self.settings.max_loss.filter(|_| self.quorums_limit_loss());
+        let bound = self.settings.max_loss.filter(|_| self.quorums_limit_loss() && impairment.is_none());
         let bytes = match &next {
             Some(next) if !keeps_all => next.behind.unwrap_or(0),
             _ => 0,
@@ -273,6 +290,24 @@ impl ClusterConfig {
             text.push_str(&format!(", {then} {}", commits_wait_for_sites(sites, self.settings.sync_sites)));
         }
         Loss { writes: obstacle.is_none(), leader: new_leader.filter(|_| has_quorum), bytes, text }
+    }
+
+    /// `None` unless the leader has a quorum, but accepts no writes for lack of synchronous standbys.
+    pub fn missing_standbys(&self, heard: &[Heard]) -> Option<MissingStandbys> {
+        let state = |id: &NodeId| heard.iter().find(|member| member.id == *id).map(|member| member.state);
+        let has_quorum = self.is_quorum(|id| state(id).is_some_and(|state| state != NodeState::Unknown));
+        let is_read_only = heard.iter().any(|member| member.state == NodeState::LeaderRo);
+        let works = |id: &NodeId| {
+            heard
+                .iter()
+                .any(|member| member.id == *id && member.state == NodeState::Follower && member.confirms)
+        };
+        let working = u32::try_from(self.wal_voters().filter(works).count()).unwrap_or(u32::MAX);
+        let needed = self.settings.sync_standbys;
+        let is_below_minimum =
+            u32::try_from(self.settings.sync_standbys_min).ok().is_none_or(|min| working < min);
+        let missing = MissingStandbys { working, needed, is_below_minimum };
+        (is_read_only && has_quorum && self.enforces_sync_commit() && working < needed).then_some(missing)
     }
 
     /// What a switchover to `target` needs, as far as every member knows it. Where nobody leads it is an election.
@@ -374,6 +409,7 @@ mod tests {
             state,
             standing: Standing::Trusted,
             is_slow: false,
+            confirms: true,
             position: Some(Position { timeline: 1, lsn: Lsn(lsn) }),
         }
     }
@@ -470,16 +506,16 @@ mod tests {
         assert_eq!(places, [(2, None), (3, None)]);
         let why = &config.successors(&all)[0].why;
         assert_eq!(why, "service mode is on: it takes over only by SELECT biha.set_leader(2)");
-        let writes: Vec<bool> = config.losses(&all).iter().map(|(_, loss)| loss.writes).collect();
+        let writes: Vec<bool> = config.losses(&all, None).iter().map(|(_, loss)| loss.writes).collect();
         assert_eq!(writes, [false, true, true]);
-        let text = &config.losses(&all)[0].1.text;
+        let text = &config.losses(&all, None)[0].1.text;
         assert_eq!(text, "no node accepts writes: service mode is on, so automatic failover is suspended");
     }
 
     #[test]
     fn the_loss_of_any_node_of_three_can_be_borne() {
         let (config, all) = cluster(&[100, 80]);
-        let losses = config.losses(&all);
+        let losses = config.losses(&all, None);
         assert!(losses.iter().all(|(_, loss)| loss.writes && loss.leader.is_some()), "{losses:?}");
         assert_eq!((losses[0].1.leader, losses[1].1.leader), (Some(NodeId(2)), Some(NodeId(1))));
     }
@@ -488,7 +524,7 @@ mod tests {
     fn a_lost_standby_pauses_writes_in_relaxed_mode() {
         let (mut config, all) = cluster(&[100, 100]);
         config.settings.sync_standbys = 2;
-        let text = |config: &ClusterConfig| config.losses(&all)[2].1.text.clone();
+        let text = |config: &ClusterConfig| config.losses(&all, None)[2].1.text.clone();
         assert_eq!(
             text(&config),
             "no node accepts writes: 1 synchronous standbys would be left, and sync_standbys is 2"
@@ -507,7 +543,7 @@ mod tests {
     #[test]
     fn what_stops_the_writes_is_named() {
         let text = |config: &ClusterConfig, all: &[Heard], lost: usize| {
-            let loss = config.losses(all)[lost].1.clone();
+            let loss = config.losses(all, None)[lost].1.clone();
             assert!(!loss.writes, "{loss:?}");
             loss.text
         };
@@ -529,7 +565,7 @@ mod tests {
     fn a_site_is_lost_as_a_whole() {
         let (mut config, all) = cluster(&[100, 100, 90, 90]);
         let result = |config: &ClusterConfig| -> Vec<(String, bool, Option<u32>)> {
-            let losses = config.site_losses(&all).into_iter();
+            let losses = config.site_losses(&all, None).into_iter();
             losses.map(|(site, loss)| (site, loss.writes, loss.leader.map(|id| id.0))).collect()
         };
         assert_eq!(result(&config), [], "nobody has said where the nodes are");

@@ -83,6 +83,8 @@ pub enum MissingCause {
     MissedTerm,
     /// The node has led during or after a restore in place, and this node still has the discarded history.
     Restored,
+    /// The node was the last leader, and its server is restarting.
+    Restarting,
 }
 
 impl MissingWal {
@@ -126,6 +128,12 @@ impl MissingWal {
             MissingCause::Restored => {
                 format!(
                     "node {node} has begun a restore in place, which may have discarded this node's history"
+                )
+            }
+            MissingCause::Restarting => {
+                format!(
+                    "node {node} was the last leader, and is recovering WAL that only it may have{}",
+                    self.size()
                 )
             }
             MissingCause::NotFetched => format!("the WAL of node {node} is being fetched{}", self.size()),

@@ -78,6 +78,29 @@ impl ClusterConfig {
         self.nquorum() == other.nquorum() && self.voters().eq(other.voters())
     }
 
+    /// Does each quorum of this configuration include a quorum of `old`? It then has whatever all of those have.
+    pub(crate) fn quorums_include_those_of(&self, old: &ClusterConfig) -> bool {
+        let added = self.voters().filter(|id| !old.voters().any(|voter| voter == *id)).count();
+        let keeps_voters = self.voters().count() == old.voters().count() + added;
+        keeps_voters && self.nquorum() == old.nquorum() + added
+    }
+
+    /// Do commits wait for the same standbys as in `other`, and do the same quorums rely on them?
+    pub(crate) fn protects_commits_as(&self, other: &ClusterConfig) -> bool {
+        let (own, others) = (&self.settings, &other.settings);
+        self.has_same_quorums(other)
+            && self.wal_voters().eq(other.wal_voters())
+            && (own.sync_standbys, own.lossless, own.max_loss)
+                == (others.sync_standbys, others.lossless, others.max_loss)
+    }
+
+    /// Are commits acknowledged although these voters confirm none, at the latest after relaxed mode has lowered their number?
+    pub(crate) fn commits_continue_without(&self, failed: &[NodeId]) -> bool {
+        let left = u32::try_from(self.max_sync_standbys().saturating_sub(failed.len())).unwrap_or(u32::MAX);
+        let may_relax = u32::try_from(self.settings.sync_standbys_min).is_ok_and(|min| left >= min);
+        left >= self.settings.sync_standbys || may_relax && !self.relaxed(left, failed).is_empty()
+    }
+
     /// The number of synchronous standbys that there can be: all voters that receive WAL, except the leader.
     pub(crate) fn max_sync_standbys(&self) -> usize {
         self.wal_voters().count().saturating_sub(1)
@@ -165,7 +188,8 @@ impl ClusterConfig {
         let votes = |id: &NodeId| new.members.get(id).is_some_and(Member::is_wal_voter);
         let stays = |id: &NodeId| votes(id) && between.iter().all(|config| there(id, config));
         let removed = self.wal_voters().filter(|id| !stays(id)).count();
-        let holders = (self.settings.sync_standbys as usize + 1).saturating_sub(removed);
+        // The leader has every commit, and stays a voter.
+        let holders = 1 + (self.settings.sync_standbys as usize).saturating_sub(removed);
         holders + new.nquorum() <= new.voters().count()
     }
 }

@@ -121,6 +121,8 @@ pub struct ServerStatus {
     pub sync_flushed: Lsn,
     /// In production: PostgreSQL may still count a standby as synchronous that is not one any more.
     pub counts_former_standbys: bool,
+    /// The server's default of `synchronous_commit` is `remote_apply`.
+    pub commits_await_replay: bool,
     /// In recovery: the `minRecoveryPoint` that the control file will have once the server is stopped. WAL
     /// behind it was not replayed, and pg_rewind does not see it.
     pub min_recovery_point: Lsn,

@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// What this release reads.
-pub const REVISION: Revision = 6;
+pub const REVISION: Revision = 7;
 /// What a node is taken to read until it says more.
 pub const UNANNOUNCED: Revision = 2;
 /// The first of a node's [`ANNOUNCEMENTS`], which a higher revision may follow.

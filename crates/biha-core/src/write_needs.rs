@@ -48,6 +48,14 @@ pub enum Shortfall {
 }
 
 impl WriteNeeds {
+    /// What remains of these needs with this value of `sync_standbys_min`.
+    pub fn relaxed(self, sync_standbys_min: i32) -> WriteNeeds {
+        match usize::try_from(sync_standbys_min) {
+            Ok(min) => WriteNeeds { sync_standbys: self.sync_standbys.min(min), sync_sites: 0, ..self },
+            Err(_) => self,
+        }
+    }
+
     /// Why writes would wait if only these members ran; `None` if they would continue.
     pub fn unmet_by(self, running: &[Contribution<'_>]) -> Option<Shortfall> {
         let votes = running.iter().filter(|member| member.votes).count();
@@ -95,29 +103,31 @@ impl ClusterConfig {
         contributions.collect()
     }
 
-    /// Why writes would wait while a follower restarts, if `runs` tells which members are there otherwise.
+    /// Why writes would wait while a follower restarts, if `runs` tells which members are there otherwise. Relaxed mode continues at
+    /// once without a standby that announces its stop.
     pub fn pause_without(
         &self,
         follower: NodeId,
         leader: NodeId,
         runs: impl Fn(NodeId) -> bool,
     ) -> Option<String> {
-        let reason = self
-            .write_needs()
-            .unmet_by(&self.contributions(Some(leader), |id| id != follower && runs(id)))?;
+        let needs = self.write_needs().relaxed(self.settings.sync_standbys_min);
+        let reason = needs.unmet_by(&self.contributions(Some(leader), |id| id != follower && runs(id)))?;
         Some(format!("writes would wait while node {follower} restarts: {reason}"))
     }
 
-    /// Whether commits would wait for the stream of a follower that still votes, if `receives` tells which other members have WAL.
+    /// Whether commits that wait for so many standbys would wait for the stream of a follower that still votes, if `receives` tells which
+    /// other members have WAL.
     pub(crate) fn commits_need(
         &self,
         follower: NodeId,
         leader: NodeId,
+        standbys: u32,
         receives: impl Fn(NodeId) -> bool,
     ) -> bool {
         let Some(member) = self.members.get(&follower) else { return false };
         let all = self.write_needs();
-        let sync_standbys = if member.is_voter() { all.sync_standbys } else { 0 };
+        let sync_standbys = if member.is_voter() { standbys as usize } else { 0 };
         WriteNeeds { nquorum: 0, minnodes: 0, sync_standbys, ..all }
             .unmet_by(&self.contributions(Some(leader), |id| id != follower && receives(id)))
             .is_some()

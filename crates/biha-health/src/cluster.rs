@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use biha_core::{
-    Advice, DoubtRemedy, Level, NodeId, NodeState, ProbeFailure, Standing, WhenUnavailable, commits_wait_for,
-    commits_wait_for_sites,
+    Advice, DoubtRemedy, Impairment, Level, MissingStandbys, NodeId, NodeState, ProbeFailure, Standing,
+    WhenUnavailable, commits_wait_for, commits_wait_for_sites,
 };
 
 use crate::Severity::{Critical, Error, Notice, Warning};
@@ -111,6 +111,8 @@ pub struct Cluster {
     pub nquorum: usize,
     pub service_mode: bool,
     pub standbys: Awaited,
+    /// See [`biha_core::ClusterConfig::missing_standbys`].
+    pub missing_standbys: Option<MissingStandbys>,
     pub sites: Awaited,
     /// The bound on asynchronous loss with its unit, and whether that bound is in force.
     pub max_loss: Option<(String, bool)>,
@@ -225,8 +227,21 @@ impl Cluster {
                 .with_command("bihactl switchover --force --reason 'WHY'"),
                 false => problem(&reason, "The election continues automatically.".to_owned()),
             }
+        } else if let Some(MissingStandbys { working, needed, is_below_minimum }) = self.missing_standbys {
+            let reason = format!(": {working} of the {needed} required synchronous standbys work");
+            let remedy = format!("{start} You can also add a follower.");
+            match is_below_minimum {
+                true => problem(&reason, format!("{remedy} To continue with fewer copies meanwhile"))
+                    .with_command(format!("bihactl settings set biha.sync_standbys_min={working}")),
+                false => problem(&reason, remedy),
+            }
         } else if voters < self.nquorum {
-            let reason = format!(": {voters} of the {} required voters are online", self.nquorum);
+            let mut reason = format!(": {voters} of the {} required voters are online", self.nquorum);
+            let is_behind = |member: &&Member| member.is_online && member.is_joining && member.has_data;
+            if let Some(member) = self.members.iter().find(is_behind) {
+                reason
+                    .push_str(&format!(", and node {} has no vote, because it may lack commits", member.id));
+            }
             problem(
                 &reason,
                 format!("{start} For machines that are destroyed, see docs/recover/disaster-recovery.md."),
@@ -347,8 +362,8 @@ impl Cluster {
             }
             ([], 2) => problem(
                 Notice,
-                "With two nodes, writes stop if either fails. Add a referee, which votes but holds no data, on another machine: \
-                 bihactl add --mode referee",
+                "With two nodes, writes stop if either fails. Add a referee, which votes and stores WAL but no databases, on another \
+                 machine: bihactl add --mode referee_with_wal",
             ),
             ([], _) => problem(
                 Error,
@@ -365,7 +380,9 @@ impl Cluster {
             Problem::new(Code::DurabilityDegraded, Warning, detail, remedy).about(subject)
         };
         let (standbys, sites) = (self.standbys, self.sites);
-        let relaxed = (standbys.now < standbys.configured).then(|| {
+        // Relaxed mode is the normal state of a single node, and the check of the redundancy reports that node.
+        let is_single = standbys.now < standbys.configured && !self.followers().any(|member| member.can_vote);
+        let relaxed = (standbys.now < standbys.configured && !is_single).then(|| {
             let effect = match standbys.now {
                 0 => "Only the leader has the latest commits, so no node can take over",
                 _ => "The cluster tolerates fewer failures meanwhile",
@@ -379,6 +396,11 @@ impl Cluster {
                 &verdict.text,
                 "Add or start followers with a vote, and keep nquorum a majority.",
             )),
+            _ if verdict.impairment == Some(Impairment::LoweredDefault) => Some(
+                problem("level", &verdict.text, "Set synchronous_commit to on. To overrule it instead")
+                    .with_command("bihactl settings set biha.lossless=require"),
+            ),
+            _ if is_single && verdict.level == Level::Node => None,
             _ => (verdict.in_force < verdict.level).then(|| {
                 problem("level", &verdict.text, &durability_remedy(verdict.level, verdict.when_unavailable))
             }),
@@ -445,7 +467,7 @@ pub(crate) mod tests {
         cluster.members.pop();
         assert!(matches!(found(&cluster), Some((Notice, _))));
         let remedy = |cluster: &Cluster| cluster.redundancy().expect("a problem").remedy;
-        assert!(remedy(&cluster).ends_with("--mode referee"));
+        assert!(remedy(&cluster).ends_with("--mode referee_with_wal"));
         cluster.members[1].has_data = false;
         assert!(remedy(&cluster).contains("add a data node"));
     }

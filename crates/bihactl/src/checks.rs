@@ -331,14 +331,21 @@ pub fn convert(findings: &mut Findings, now: &ServerSettings, control: &Control,
     }
 }
 
-/// Warns if a conversion without a durability level ends synchronous replication.
+/// Refuses a conversion that would silently end synchronous replication, because only members can confirm commits.
 pub fn standby_names(findings: &mut Findings, now: &ServerSettings) {
-    if !now.get("synchronous_standby_names").is_empty() {
-        findings.warn(
-            format!("synchronous_standby_names is \"{}\"", now.get("synchronous_standby_names")),
-            "Replication becomes asynchronous. When a standby has been converted: SELECT biha.set_durability('node').",
-        );
+    let names = now.get("synchronous_standby_names");
+    if !names.is_empty() {
+        unconverted_standbys(findings, &format!("synchronous_standby_names is \"{names}\""));
     }
+}
+
+/// Leaves it to the operator what commits do until a synchronous standby is converted. `cause` says why there is one.
+pub fn unconverted_standbys(findings: &mut Findings, cause: &str) {
+    findings.error(
+        format!("{cause}, but a standby confirms no commit until it is converted too"),
+        "Add --durability node, so that commits wait until then, or --durability node,continue, so that they are acknowledged without a \
+         standby until then.",
+    );
 }
 
 #[cfg(test)]

@@ -54,8 +54,9 @@ pub struct Builder {
     pub referee: Option<&'static str>,
     /// What connects the nodes.
     pub network: Network,
-    /// Number of synchronous standbys that a commit waits for. 0 is asynchronous.
-    pub sync_standbys: u32,
+    /// Number of synchronous standbys that a commit waits for. 0 is asynchronous. `None` is the default: biha's default level, and
+    /// asynchronous replication without biha and in older releases.
+    pub sync_standbys: Option<u32>,
     /// How few they may be while others are missing. -1 is never fewer.
     pub sync_standbys_min: i32,
     /// Are replication and copies encrypted? Unlike with bihactl they are not by default, which saves CPU time.
@@ -118,8 +119,19 @@ impl Builder {
 
     /// Number of synchronous standbys that a commit waits for.
     pub fn sync_standbys(mut self, k: u32) -> Self {
-        self.sync_standbys = k;
+        self.sync_standbys = Some(k);
         self
+    }
+
+    /// Chooses asynchronous replication, for a scenario about commits that only the leader has.
+    pub fn asynchronous(self) -> Self {
+        self.sync_standbys(0)
+    }
+
+    /// Do commits wait for standbys?
+    pub fn is_synchronous(&self) -> bool {
+        let by_default = self.replication == Replication::Biha && self.release.is_none();
+        self.sync_standbys.map_or(by_default, |count| count > 0)
     }
 
     /// How few synchronous standbys a commit may wait for while others are missing.
@@ -302,7 +314,7 @@ impl Cluster {
             nodes: 3,
             referee: None,
             network: Network::best(),
-            sync_standbys: 0,
+            sync_standbys: None,
             sync_standbys_min: -1,
             encrypted: false,
             own_address_only: false,

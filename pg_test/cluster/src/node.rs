@@ -363,6 +363,20 @@ impl Node {
         Ok(senders.iter().map(|sender| sender.pid).collect())
     }
 
+    /// Makes replication asynchronous, unless it is.
+    pub fn choose_asynchronous(&self) -> Result<()> {
+        if self.biha_value("SELECT max(sync_standbys) FROM biha.config()")? != "0" {
+            self.biha("SELECT biha.set_durability('async')")?;
+        }
+        Ok(())
+    }
+
+    /// Lets this leader acknowledge commits that no other node receives. Returns the process IDs of its stopped WAL senders.
+    pub fn stop_replicating(&self) -> Result<Vec<i32>> {
+        self.choose_asynchronous()?;
+        self.freeze_walsenders()
+    }
+
     /// The log's size now. [`Node::log_since`] gives what is written after that.
     pub fn log_mark(&self) -> u64 {
         fs::metadata(&self.log).map_or(0, |metadata| metadata.len())

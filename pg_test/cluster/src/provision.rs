@@ -87,8 +87,8 @@ pub fn magic_file(cluster: &Path) -> PathBuf {
 pub fn init(cluster: &Cluster, node: &Node) -> Result<()> {
     let mut command = bihactl(cluster, "init", node);
     command.args(["--username", "postgres"]);
-    if cluster.builder.sync_standbys > 0 {
-        command.arg(format!("--sync-standbys={}", cluster.builder.sync_standbys));
+    if let Some(count) = cluster.builder.sync_standbys {
+        command.arg(format!("--sync-standbys={count}"));
         command.arg(format!("--sync-standbys-min={}", cluster.builder.sync_standbys_min));
     }
     if !cluster.builder.encrypted && cluster.builder.release.is_none() {
@@ -292,8 +292,8 @@ pub fn plain_primary(cluster: &Cluster, node: &Node) -> Result<()> {
         run(openssl.current_dir(&node.data))?;
         node.append("postgresql.conf", "ssl = on\n")?;
     }
-    if cluster.builder.sync_standbys > 0 {
-        let names = format!("synchronous_standby_names = 'ANY {} (*)'\n", cluster.builder.sync_standbys);
+    if let Some(count @ 1..) = cluster.builder.sync_standbys {
+        let names = format!("synchronous_standby_names = 'ANY {count} (*)'\n");
         node.append("postgresql.conf", &names)?;
     }
     node.start()
@@ -301,6 +301,12 @@ pub fn plain_primary(cluster: &Cluster, node: &Node) -> Result<()> {
 
 /// A streaming standby with its slot.
 pub fn plain_standby(primary: &Node, node: &Node) -> Result<()> {
+    copy_as_standby(primary, node)?;
+    node.start()
+}
+
+/// The files and the slot of a streaming standby.
+pub fn copy_as_standby(primary: &Node, node: &Node) -> Result<()> {
     let slot = format!("standby_{}", node.id);
     let mut command = node.program("pg_basebackup");
     command.args(["-h", &primary.address.host, "-p", &primary.address.port.to_string()]);
@@ -308,6 +314,5 @@ pub fn plain_standby(primary: &Node, node: &Node) -> Result<()> {
     command.args(["-d", "sslcert=/nonexistent"]);
     command.args(["-U", "postgres", "-R", "-C", "-S", &slot, "-c", "fast", "-D"]).arg(&node.data);
     run(&mut command)?;
-    node.append("postgresql.conf", &format!("port = {}\n", node.address.port))?;
-    node.start()
+    node.append("postgresql.auto.conf", &format!("port = {}\n", node.address.port))
 }

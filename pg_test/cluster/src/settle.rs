@@ -19,6 +19,7 @@ const PENDING: &str = "
         CASE WHEN bool_or(joining) THEN 'a node is joining' END,
         CASE WHEN current_setting('biha.looks_read_only', true) = 'on' THEN 'new sessions are read-only' END,
         CASE WHEN nullif(current_setting('biha.sync_standbys', true), '')::int < max(sync_standbys)
+                AND count(*) FILTER (WHERE can_vote AND mode <> 'referee') > 1
             THEN 'commits wait for fewer standbys than configured' END,
         CASE WHEN current_setting('biha.sync_sites_now', true) <> current_setting('biha.sync_sites', true)
                 AND current_setting('biha.given_up_nodes', true) = ''

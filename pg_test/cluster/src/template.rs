@@ -61,12 +61,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// The templates are asynchronous, so that one template serves all clusters of a shape.
+    /// The templates have the default level, so that one template serves all clusters of a shape.
     fn set_synchronous_standbys(&self) -> Result<()> {
         let Builder { sync_standbys, sync_standbys_min, .. } = self.builder;
-        if sync_standbys == 0 || has_synchronous_template(&self.builder) {
+        let Some(sync_standbys) = sync_standbys.filter(|_| !has_synchronous_template(&self.builder)) else {
             return Ok(());
-        }
+        };
         let mut calls = vec![format!("set_sync_standbys({sync_standbys})")];
         if sync_standbys_min >= 0 {
             calls.push(format!("set_sync_standbys_min({sync_standbys_min})"));
@@ -81,7 +81,7 @@ impl Cluster {
 /// Only `bihactl init` accepts more synchronous standbys than a cluster has.
 fn has_synchronous_template(builder: &Builder) -> bool {
     let receives_wal = builder.referee == Some("referee_with_wal");
-    builder.sync_standbys >= builder.nodes + u32::from(receives_wal)
+    builder.sync_standbys >= Some(builder.nodes + u32::from(receives_wal))
 }
 
 /// A stopped cluster that others are copied from.
@@ -135,7 +135,8 @@ impl Template {
         }
         let mut builder = Cluster::builder().nodes(wanted.nodes).directory(&self.directory);
         if has_synchronous_template(wanted) {
-            builder = builder.sync_standbys(wanted.sync_standbys).sync_standbys_min(wanted.sync_standbys_min);
+            builder.sync_standbys = wanted.sync_standbys;
+            builder.sync_standbys_min = wanted.sync_standbys_min;
         }
         builder.referee = wanted.referee;
         builder.network = wanted.network;
@@ -149,9 +150,10 @@ impl Template {
         cheap_logins::install(leader)?;
         // The leader stops last. So it has the most WAL, and leads each copy.
         cluster.wait_caught_up(LONG_ENOUGH)?;
+        // Without the referee, relaxed mode cannot take the vote of a follower that stops.
+        cluster.referee.iter().try_for_each(|referee| referee.stop(StopMode::Fast))?;
         cluster.others(leader.id).iter().try_for_each(|node| node.stop(StopMode::Fast))?;
         leader.stop(StopMode::Fast)?;
-        cluster.referee.iter().try_for_each(|referee| referee.stop(StopMode::Fast))?;
         for node in cluster.servers() {
             // Every process of a server parses the whole file at each reload, and initdb's comments are most of the file.
             node.edit("postgresql.conf", without_comments)?;

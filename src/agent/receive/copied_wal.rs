@@ -163,16 +163,7 @@ impl Segment<'_> {
     }
 }
 
-/// Puts a segment that begins with `content` in place in one step, because the startup process may read it at any moment.
+/// Writes a segment as the agent.
 pub fn write_segment(name: &str, content: &[u8]) -> io::Result<()> {
-    let directory = Path::new(wal::DIR);
-    let unfinished = directory.join(UNFINISHED);
-    let file = File::create(&unfinished)?;
-    file.write_all_at(content, 0)?;
-    let written = content.len() as u64;
-    // The rest is zeros, on disk: a later write into the segment must not fail for want of space.
-    let zeros = vec![0; usize::try_from(xlog::segment_size().bytes() - written).unwrap_or(0)];
-    file.write_all_at(&zeros, written)?;
-    file.sync_all()?;
-    wal::install_segment(&unfinished, name)
+    wal::write_segment(UNFINISHED, name, content)
 }

@@ -14,7 +14,7 @@ use crate::{board, lifecycle};
 
 /// Repetitions of an intervention within this time are one event.
 const EVENT_INTERVAL: Duration = Duration::from_secs(5);
-/// A startup process that hangs does not exit, so the restart hardly waits for it.
+/// A process that hangs does not exit, so the restart hardly waits for it.
 const HUNG_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Fails with the obstacle if this force is not allowed now.
@@ -58,7 +58,7 @@ pub fn restart(reason: Reason, cause: &str) -> Result<(), Diagnostic> {
     permit(Force::Restart, reason)?;
     handover::check_files()?;
     record(Force::Restart, cause);
-    handover::restart_standby(if reason == Reason::HungReplay {
+    handover::restart_standby(if reason == Reason::HungProcess {
         HUNG_EXIT_TIMEOUT
     } else {
         handover::RECOVERY_END_TIMEOUT

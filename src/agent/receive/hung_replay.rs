@@ -70,7 +70,7 @@ impl HungReplay {
         if is_first {
             warning!("{fault}");
         }
-        if let Err(obstacle) = force::restart(Reason::HungReplay, &fault)
+        if let Err(obstacle) = force::restart(Reason::HungProcess, &fault)
             && is_first
         {
             pgrx::log!("the server is not restarted: {obstacle}");

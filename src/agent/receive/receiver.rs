@@ -418,7 +418,14 @@ fn stop_walreceiver_unless(is_superseded: impl Fn() -> bool) -> Result<(), Diagn
     match walreceiver::state() {
         State::Stopped => Ok(()),
         _ if stopped => Err(superseded()),
-        _ => Err("the WAL receiver did not exit".into()),
+        _ => {
+            // This node can neither vote nor connect again while that process exists.
+            let fault = "the WAL receiver did not exit";
+            if let Err(obstacle) = force::restart(Reason::HungProcess, fault) {
+                log!("the server is not restarted: {obstacle}");
+            }
+            Err(fault.into())
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Replaces parts of PostgreSQL for which it has no hook: entries of `RmgrTable`, `PqCommMethods`, `ConfigFileName`, `EnableSSL`, `WalRcv`, and
+//! Replaces parts of PostgreSQL for which it has no hook: entries of `RmgrTable`, `PqCommMethods`, `ConfigFileName`, `EnableSSL`, `WalRcv`, `WalReceiverFunctions`, and
 //! the parse tree of pg_rewind's query.
 //!
 //! PostgreSQL does not promise that these stay as they are, so each module must be checked against each new major version.
@@ -10,6 +10,8 @@ pub mod receiver_view;
 pub mod redo;
 pub mod server_tls;
 pub mod source_view;
+pub mod stream_request;
+pub mod stream_start;
 pub mod summary_reads;
 mod throttle;
 pub mod wal_stream;

@@ -163,7 +163,10 @@ unsafe extern "C-unwind" fn on_xact_event(event: xact::Event, argument: *mut c_v
             late_writes::note_first_check();
             throttle_if_written();
         }
-        XACT_EVENT_PRE_PREPARE => throttle_if_written(),
+        XACT_EVENT_PRE_PREPARE => {
+            throttle_if_written();
+            xact::note_prepare();
+        }
         XACT_EVENT_COMMIT => {
             if !has_passed() && late_writes::have_occurred() {
                 pass_late();
@@ -283,7 +286,7 @@ unsafe extern "C-unwind" fn run_slow_path(event: xact::Event, _argument: *mut c_
     match event {
         XACT_EVENT_PRE_COMMIT => before_commit("COMMIT"),
         XACT_EVENT_PRE_PREPARE => before_commit("PREPARE TRANSACTION"),
-        XACT_EVENT_PREPARE => confirm(xact::flushed),
+        XACT_EVENT_PREPARE => confirm(xact::prepare_end),
         XACT_EVENT_ABORT => end_transaction(),
         _ => {}
     }
@@ -405,27 +408,11 @@ fn await_confirmation(passed: u64, end: Lsn) -> Result<(), Unconfirmed> {
     if sites::is_needed() && !poll::after_commit(passed, || sites::have(end)) {
         return Err(Unconfirmed::NotAtOtherSites);
     }
-    let needed_on_standbys = synchronous::commit_needs_standbys().then_some(end);
-    if !await_lease_and_standbys(passed, needed_on_standbys) {
+    let is_replicated = || !synchronous::commit_needs_standbys() || synchronous::is_replicated(end);
+    if !poll::after_commit(passed, || is_replicated() && gate_state(0) == GateState::Open(passed)) {
         return Err(Unconfirmed::NoLeaseOrStandbys);
     }
     Ok(())
-}
-
-/// Waits up to one election timeout for the renewal of the lease, and for the standbys to flush WAL up to `needed`.
-fn await_lease_and_standbys(passed: u64, needed: Option<Lsn>) -> bool {
-    let end = clock::boottime() + Millis::from(board::gate().election_timeout.load(Relaxed));
-    loop {
-        let state = gate_state(0);
-        if state == GateState::Open(passed) && needed.is_none_or(synchronous::is_replicated) {
-            return true;
-        }
-        let may_still_succeed = state == GateState::Open(passed) || state == GateState::Expired;
-        if !may_still_succeed || clock::boottime() >= end {
-            return false;
-        }
-        xact::sleep(1);
-    }
 }
 
 #[cfg(test)]

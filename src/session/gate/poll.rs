@@ -1,4 +1,4 @@
-//! The waits for other nodes that PostgreSQL does not provide: for other sites, and for `max_loss`.
+//! The waits for other nodes that PostgreSQL does not provide: for other sites, for `max_loss`, and for the second check of a commit.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -35,18 +35,24 @@ pub fn before_commit(holds: impl Fn() -> bool) {
 }
 
 /// After a commit that has passed the gate under this incarnation: waits until the condition holds. False if the leadership ends first,
-/// or if the session is told to end and has waited for an election timeout. No interrupt is served.
+/// if the lease is not renewed within an election timeout, or if the session is told to end and has waited for as long. No interrupt is served.
 pub fn after_commit(passed: u64, holds: impl Fn() -> bool) -> bool {
     let begun = clock::boottime();
+    let mut open_at = begun;
     while !holds() {
-        let (state, waited) = (gate_state(0), clock::boottime() - begun);
-        let leads = state == GateState::Open(passed) || state == GateState::Expired;
-        let is_long = waited >= Millis::from(board::gate().election_timeout.load(Relaxed));
-        if !leads || is_long && synchronous::is_told_to_end() {
+        let now = clock::boottime();
+        let timeout = Millis::from(board::gate().election_timeout.load(Relaxed));
+        match gate_state(0) {
+            GateState::Open(incarnation) if incarnation == passed => open_at = now,
+            // A controller that hangs never shuts the gate.
+            GateState::Expired if now < open_at + timeout => {}
+            _ => return false,
+        }
+        if now >= begun + timeout && synchronous::is_told_to_end() {
             return false;
         }
         board::commits().note_wait(begun);
-        xact::sleep(backoff(waited));
+        xact::sleep(backoff(now - begun));
     }
     true
 }

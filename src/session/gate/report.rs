@@ -145,9 +145,20 @@ fn hint(status: Option<&Status>, leader: u32) -> String {
         let known = place(NodeId(leader));
         return known.map_or(nobody.to_owned(), |place| format!("Connect to the leader, {place}."));
     }
-    match status.hands_over_to.and_then(place) {
-        Some(place) => format!("Leadership is moving to {place}; connect there."),
-        None => "The leader does not reach enough nodes; it accepts writes again when it does.".to_owned(),
+    match (status.hands_over_to.and_then(place), status.missing_standbys()) {
+        (Some(place), _) => format!("Leadership is moving to {place}; connect there."),
+        (None, Some(biha_core::MissingStandbys { working, needed, is_below_minimum })) => {
+            let remedy = match is_below_minimum {
+                true => format!(", or after biha.set_sync_standbys_min({working})"),
+                false => String::new(),
+            };
+            format!(
+                "The leader has {working} of the {needed} required synchronous standbys; it accepts writes when it has them{remedy}."
+            )
+        }
+        (None, None) => {
+            "The leader does not reach enough nodes; it accepts writes again when it does.".to_owned()
+        }
     }
 }
 

@@ -206,7 +206,7 @@ fn pass_gate(reserve: Millis, name: impl FnOnce() -> Option<String>) -> bool {
 
 /// The second check of a statement for which [`admit_utility_statement`] has returned true, after it has succeeded.
 pub fn confirm_utility_statement() {
-    confirm(xact::flushed);
+    confirm(xact::last_record_end);
 }
 
 /// Whether the node is BEGIN, COMMIT, SAVEPOINT or the like. They need no check, and every transaction has two of them.

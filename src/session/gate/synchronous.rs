@@ -6,16 +6,16 @@
 //! meanwhile, the wait ends and the commit is acknowledged all the same.
 //!
 //! So between the gate and the acknowledgement a session holds back the signals for cancel and termination, unless they
-//! come from the controller. And before it acknowledges a commit, it checks for itself that enough standbys have it. Such a commit is called *guarded*.
+//! come from the controller. A cancel comes too late for that commit, and must not make its statement fail. And before it acknowledges a commit, it checks for itself that enough standbys have it. Such a commit is called *guarded*.
 
-use std::sync::atomic::{AtomicBool, AtomicI32, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, Ordering::Relaxed, Ordering::SeqCst};
 
 use biha_core::Lsn;
 use libc::{SIGINT, SIGTERM, c_int, c_void, siginfo_t};
 
 use crate::board;
 use crate::pg::signal::{self, Previous};
-use crate::pg::{compat, interrupts, postmaster, process, walsender, xact};
+use crate::pg::{backends, client, compat, interrupts, postmaster, process, walsender, xact};
 
 /// The signals that end PostgreSQL's wait for standbys: cancel and termination.
 const HELD_SIGNALS: [c_int; 2] = [SIGINT, SIGTERM];
@@ -28,6 +28,8 @@ static LOWERED: AtomicBool = AtomicBool::new(false);
 static HELD_BACK: AtomicI32 = AtomicI32::new(0);
 /// Whether one of this session's own timeouts has expired while signals were held back.
 static TIMED_OUT: AtomicBool = AtomicBool::new(false);
+/// The timestamp of the statement that was canceled during a commit; 0 if there is none.
+static CANCELED_STATEMENT: AtomicI64 = AtomicI64::new(0);
 /// PostgreSQL's handlers of [`HELD_SIGNALS`]. Only this process's main thread and its signal handlers use it.
 static mut USUAL_HANDLERS: Option<[Previous; 2]> = None;
 
@@ -125,7 +127,7 @@ pub fn is_on_configured_standbys(end: Lsn) -> bool {
     is_replicated(end) && walsender::synchronous_at(end) >= asked
 }
 
-/// Ends the guard. PostgreSQL's handlers are restored and get the signals that were held back.
+/// Ends the guard. PostgreSQL's handlers are restored, and get a termination that was held back.
 #[unsafe(link_section = ".text.hot")]
 pub fn end() {
     if !GUARDED.swap(false, Relaxed) {
@@ -143,10 +145,11 @@ pub fn end() {
     if TIMED_OUT.swap(false, SeqCst) && !xact::forget_timeouts() {
         signal::raise(SIGINT);
     }
-    for signo in HELD_SIGNALS {
-        if held_back & 1 << signo != 0 {
-            signal::raise(signo);
-        }
+    if held_back & 1 << SIGINT != 0 {
+        CANCELED_STATEMENT.store(xact::statement_timestamp(), Relaxed);
+    }
+    if held_back & 1 << SIGTERM != 0 {
+        signal::raise(SIGTERM);
     }
 }
 
@@ -155,6 +158,11 @@ pub fn end() {
 fn hold_signals() {
     if GUARDED.swap(true, Relaxed) {
         return;
+    }
+    // A procedure that commits in a loop spends most of its time guarded. So a cancel takes effect before its next commit.
+    let canceled = CANCELED_STATEMENT.swap(0, Relaxed);
+    if canceled != 0 && canceled == xact::statement_timestamp() {
+        signal::raise(SIGINT);
     }
     let usual = HELD_SIGNALS.map(|signo| Previous::of(signo).unwrap_or_else(|_| Previous::none()));
     // SAFETY: it is written before the signal handlers that read it are installed.
@@ -177,7 +185,15 @@ extern "C" fn on_signal(signo: c_int, info: *mut siginfo_t, context: *mut c_void
         TIMED_OUT.store(true, SeqCst);
         return;
     }
-    if holds_back && controller != sender {
+    let is_from_agent = signo == SIGINT && sender == board::gate().agent_pid.load(SeqCst);
+    // A commit that waits for a lock, such as that of NOTIFY, has no record yet, and can still be rolled back.
+    if is_from_agent && !backends::own_waits_for_lock() {
+        // See `agent/sync_waits.rs`. The wait continues, because its end would make the rows visible.
+        client::disconnect();
+        HELD_BACK.fetch_or(1 << SIGTERM, SeqCst);
+        return;
+    }
+    if holds_back && controller != sender && !is_from_agent {
         HELD_BACK.fetch_or(1 << signo, SeqCst);
         return;
     }

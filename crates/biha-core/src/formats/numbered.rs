@@ -74,6 +74,10 @@ const REPLAY_OUTLOOK: u16 = 28;
 const PAGE: u16 = 29;
 /// Field of [`Settings::restore`].
 const RESTORE: u16 = 30;
+/// Field of [`Settings::level_origin`].
+const LEVEL_ORIGIN: u16 = 31;
+/// Field of [`Settings::vote_transfer_in`].
+const VOTE_TRANSFER_IN: u16 = 32;
 
 /// Encoded values by their numbers. A field that has its default value is left out.
 #[derive(Default, Serialize, Deserialize)]
@@ -98,6 +102,8 @@ impl Fields {
     pub(crate) fn of_settings(settings: &Settings) -> Result<Self, WireError> {
         Fields(settings.unknown.clone())
             .with(DURABILITY, &settings.durability)?
+            .with(LEVEL_ORIGIN, &settings.level_origin)?
+            .with(VOTE_TRANSFER_IN, &settings.vote_transfer_in)?
             .with(SCHEDULE, &settings.schedule)?
             .with(ENCRYPTION, &settings.encryption)?
             .with(SWITCHOVER_FROM, &settings.switchover_from)?
@@ -108,6 +114,8 @@ impl Fields {
 
     fn put_into_settings(mut self, settings: &mut Settings) -> Result<(), WireError> {
         settings.durability = self.take(DURABILITY)?;
+        settings.level_origin = self.take(LEVEL_ORIGIN)?;
+        settings.vote_transfer_in = self.take(VOTE_TRANSFER_IN)?;
         settings.schedule = self.take(SCHEDULE)?;
         settings.encryption = self.take(ENCRYPTION)?;
         settings.max_loss = self.take(MAX_LOSS)?;

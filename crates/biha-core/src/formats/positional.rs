@@ -174,6 +174,8 @@ impl From<&Settings> for SettingsV1 {
             sync_sites_now: _,
             sync_sites_behind: _,
             durability: _,
+            level_origin: _,
+            vote_transfer_in: _,
             schedule: _,
             switchover_from: _,
             encryption: _,

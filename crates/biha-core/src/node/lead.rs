@@ -9,7 +9,7 @@ use crate::message::{Handover, Heartbeat, HeartbeatAck, Message, NodeState, Peer
 use crate::settings::lease_for_promise;
 use crate::step::{Order, Output};
 use crate::wal::history::HistoryEntry;
-use crate::{Millis, MissingWal, NodeId, Position, Term, Timeline, WhenUnavailable};
+use crate::{Millis, MissingWal, NodeId, Position, Term, Timeline};
 
 use super::commit::admission::{Admission, FormerCount, Purpose};
 use super::commit::barrier::{FlushBarrier, InheritedWal};
@@ -37,8 +37,8 @@ pub(super) struct Leader {
     pub acks: BTreeMap<NodeId, Ack>,
     /// Until then this leader asks the others for promises. A quorum's answers extend it.
     asks_until: Millis,
-    /// In relaxed mode: when each standby last received WAL, or streamed and had all of it.
-    streamed: BTreeMap<NodeId, Millis>,
+    /// When each standby last worked (`commit/standbys.rs`).
+    pub streamed: BTreeMap<NodeId, Millis>,
     /// Since when every standby is expected to stream.
     pub standbys_expected_since: Millis,
     /// The history of the timeline that this leader has opened; empty until it is promoted.
@@ -99,6 +99,8 @@ pub(super) struct Ack {
     pub streaming: bool,
     pub lacks_slots: bool,
     pub replay: Option<crate::ReplayReport>,
+    /// Since when its replay is delayed, paused or blocked.
+    pub replay_held_since: Option<Millis>,
     pub backlog: Backlog,
     pub version: ConfigVersion,
 }
@@ -147,6 +149,11 @@ impl Leader {
     /// When this standby last streamed; if it has not yet, since when that is expected.
     pub(super) fn last_streamed(&self, id: NodeId) -> Millis {
         self.streamed.get(&id).copied().unwrap_or(self.standbys_expected_since)
+    }
+
+    /// Counts a standby as stalled from now on, because its server is known to stop.
+    pub(super) fn note_stopped(&mut self, id: NodeId, now: Millis, timeout: Millis) {
+        self.streamed.insert(id, now.saturating_sub(timeout));
     }
 
     /// May a commit that finds the gate shut wait for it to open again? It does not wait during a hand-over,
@@ -242,12 +249,14 @@ impl Node {
         discarded_wal: Option<MissingWal>,
     ) {
         let now = self.now;
-        // The former leader has been missing since it was lost.
+        // The former leader has been missing since it was lost. Only after a switchover is it about to return.
         let opened_by =
             self.position().and_then(|p| self.hard.timelines.get(&p.timeline)).map(|entry| entry.leader);
-        let former = opened_by.filter(|id| {
-            *id != self.hard.node && self.config.settings.when_unavailable() == WhenUnavailable::Continue
-        });
+        let former = opened_by.filter(|id| *id != self.hard.node);
+        let missing_since = match cause {
+            Cause::LeaderDeath => now.saturating_sub(self.election_timeout()),
+            _ => leader_lost_at,
+        };
         self.known_leader = None;
         self.vote_promise = None;
         let predecessors_seal = self.observed.take().and_then(|seen| seen.sealed_at);
@@ -261,7 +270,7 @@ impl Node {
             rounds: VecDeque::new(),
             acks: BTreeMap::new(),
             asks_until: now + self.election_timeout(),
-            streamed: former.map(|id| (id, leader_lost_at)).into_iter().collect(),
+            streamed: former.map(|id| (id, missing_since)).into_iter().collect(),
             standbys_expected_since: now,
             history: Vec::new(),
             gate_open_until: 0,
@@ -309,6 +318,8 @@ impl Node {
         self.settle_sync_sites();
         self.move_votes();
         self.take_vote_of_absent_member();
+        self.maintain_vote_transfer();
+        self.record_level_origin();
         self.tick_change();
     }
 
@@ -432,7 +443,9 @@ impl Node {
         let Some(round) = round.filter(|r| r.handover == leader.handover.number) else { return };
         let took = now.saturating_sub(round.sent);
         let backlog = leader.acks.get(&from).map(|old| old.backlog).unwrap_or_default();
+        let held_since = leader.acks.get(&from).and_then(|old| old.replay_held_since).unwrap_or(now);
         let new = Ack {
+            replay_held_since: ack.replay.is_some_and(|report| report.is_held).then_some(held_since),
             backlog: backlog.updated(now, ack.position, end),
             lacks_slots: ack.lacks_slots,
             replay: ack.replay,
@@ -449,12 +462,8 @@ impl Node {
             return;
         }
         leader.acks.insert(from, new);
-        let is_first = !leader.streamed.contains_key(&from);
-        if new.streaming
-            && (makes_progress || is_first)
-            && self.config.settings.when_unavailable() == WhenUnavailable::Continue
-        {
-            leader.streamed.insert(from, now);
+        if new.streaming {
+            self.note_streaming(from, ack.position, makes_progress);
         }
         self.on_probe_report(from, ack.probe.as_ref(), ack.streaming && makes_progress);
         self.send_config_if_older(from, ack.config);

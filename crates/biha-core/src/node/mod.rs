@@ -424,6 +424,7 @@ impl Node {
         self.tick_repair_check();
         self.tick_cascades();
         self.tick_stall();
+        self.end_reclone_limit();
         self.tick_election_order();
         self.tick_requests();
         self.tick_own_settings();

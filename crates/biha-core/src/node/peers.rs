@@ -257,8 +257,13 @@ impl Node {
             };
             self.on_leader_death(clean, why);
         }
+        let timeout = self.election_timeout();
         if let Role::Leader(leader) = &mut self.role {
             leader.drop_member(from);
+            // The stream outlives a controller that has failed.
+            if goodbye != Goodbye::Fault {
+                leader.note_stopped(from, self.now, timeout);
+            }
         }
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.set_state(NodeState::Unknown);

@@ -104,14 +104,26 @@ impl Node {
 
     /// Is it too early to repeat a rewind or re-clone that was hindered? Each attempt restarts the server. It
     /// is repeated at once under another leader, which may be reachable. It is repeated early if the leader
-    /// accepts no writes or waits for synchronous standbys, because it may need this node.
+    /// accepts no writes, or if its commits need this node.
     pub(super) fn must_wait_to_retry(&self) -> bool {
         let serves =
             self.known_leader.as_ref().is_some_and(|known| known.heartbeat.state == NodeState::LeaderRw);
-        let spared = serves && self.config.settings.full_sync_standbys() == 0;
+        let spared = serves && !self.commits_need_stream();
         let pause =
             if spared { RETRY_INTERVAL.max(self.election_timeout()) } else { self.election_timeout() };
         self.hard.rewind == RewindState::PutOff(self.hard.term) && self.now < self.started + pause
+    }
+
+    /// A re-clone is limited to one in a term, so that a node is not copied in a loop. The limit ends once the copy has proven to work.
+    pub(super) fn end_reclone_limit(&mut self) {
+        if self.hard.rewind != RewindState::Recloned(self.hard.term) {
+            return;
+        }
+        let works = self.hard.error.is_none() && self.server.streaming && !self.is_unverified(self.hard.node);
+        if works && self.heard_leader().is_some() && !self.lacks_wal() {
+            self.hard.rewind = RewindState::None;
+            self.persist();
+        }
     }
 
     /// `biha.reclone()`: copies the leader once, also where `biha.autoreclone` would not.
@@ -179,7 +191,12 @@ impl Node {
     /// term, or because an operator asked for it.
     pub(super) fn reclone_order(&mut self, leader: NodeId, end: Position) -> Option<Order> {
         let error = self.hard.error.as_ref()?;
-        let tried = self.hard.rewind == RewindState::Recloned(self.hard.term) || self.must_wait_to_retry();
+        // A copy that has failed has replaced nothing, so it can be repeated without harm.
+        let is_urgent = error.kind == NodeErrorKind::RecloneFailed
+            && self.commits_wait_for_stream()
+            && self.now >= self.started + RETRY_INTERVAL;
+        let has_been_tried = self.hard.rewind == RewindState::Recloned(self.hard.term) && !is_urgent;
+        let tried = has_been_tried || self.must_wait_to_retry();
         let allowed =
             self.options.autoreclone && !self.in_service_mode() && self.overwrite_obstacle(leader).is_none();
         let is_automatic = allowed && !tried && error.kind.allows_automatic_reclone();

@@ -20,7 +20,7 @@ use super::{Node, Role, invalid};
 /// A member of an earlier revision would stand for election with the discarded history.
 const FIRST_REVISION: Revision = 6;
 /// So many ms after the election, a silent member may be lost, and not in the middle of its repair. It is then passed over, unless that
-/// would stop the writes.
+/// would stop the writes. While the leader accepts no writes, it is passed over at once.
 const LONGEST_TURN: Millis = 60_000;
 
 impl Node {
@@ -65,7 +65,7 @@ impl Node {
     }
 
     /// Whether WAL that ends here may have changes that a restore has discarded. An unknown position counts as such.
-    fn may_be_discarded(&self, end: Option<Position>) -> bool {
+    pub(super) fn may_be_discarded(&self, end: Option<Position>) -> bool {
         self.config
             .settings
             .restore
@@ -110,13 +110,15 @@ impl Node {
             id == known.id || id != self.hard.node && peers.iter().any(is_active)
         };
         let remaining = self.config.members.keys().filter(|id| remains(**id)).count();
-        let would_stop_writes = known.heartbeat.state == NodeState::LeaderRw
+        let accepts_writes = known.heartbeat.state == NodeState::LeaderRw;
+        let would_stop_writes = accepts_writes
             && !(self.config.is_quorum(|id| remains(*id)) && remaining >= self.config.minnodes());
         let term_length = known.heartbeat.seq * Millis::from(self.config.settings.heartbeat_send_period);
         let is_awaited = |peer: &&PeerView| {
             let is_earlier =
                 peer.id != known.id && rank(peer.id).is_some() && rank(peer.id) < rank(self.hard.node);
-            let may_be_lost = term_length > LONGEST_TURN && (has_failed(peer) || !peer.online);
+            let may_be_lost =
+                (term_length > LONGEST_TURN || !accepts_writes) && (has_failed(peer) || !peer.online);
             is_earlier && self.may_be_discarded(peer.position) && (!may_be_lost || would_stop_writes)
         };
         peers.iter().find(is_awaited).map(|peer| peer.id)
@@ -130,7 +132,7 @@ impl Node {
             return;
         }
         for (id, member) in &self.config.members {
-            let has_wal = *id != self.hard.node && member.mode != Mode::Referee && !member.joining;
+            let has_wal = *id != self.hard.node && member.mode != Mode::Referee;
             if has_wal && self.may_be_discarded(self.peers.get(id).and_then(|peer| peer.position)) {
                 return;
             }

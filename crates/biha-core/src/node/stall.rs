@@ -144,7 +144,7 @@ impl Node {
     }
 
     /// Does the leader have WAL that this node lacks? The position of a referee lags by design, so it does not tell.
-    fn lacks_wal(&self) -> bool {
+    pub(super) fn lacks_wal(&self) -> bool {
         let leaders = self.known_leader.as_ref().and_then(|known| known.heartbeat.position);
         self.own_member().is_some_and(|member| member.mode == Mode::Regular)
             && self.server.position_hint.map(|own| own.lsn) < leaders.map(|end| end.lsn)
@@ -281,7 +281,8 @@ impl Node {
         let working = self.working_peers();
         let Some(leader) = self.heard_leader() else { return true };
         let receives = |id| id == leader || working.iter().any(|peer| peer.id == id);
-        self.config.has_site_copies() || self.config.commits_need(self.hard.node, leader, receives)
+        let standbys = self.config.settings.full_sync_standbys();
+        self.config.has_site_copies() || self.config.commits_need(self.hard.node, leader, standbys, receives)
     }
 
     /// The follower with the most WAL on the leader's timeline, preferably of this site. Its history is the leader's.
@@ -307,8 +308,18 @@ impl Node {
         report.is_some_and(|(report, leader)| !report.reached.contains(&leader))
     }
 
-    /// Would the leader's commits wait if this follower received no WAL?
+    /// Would the leader's commits wait, or be less durable, if this follower received no WAL?
     pub fn commits_need_stream(&self) -> bool {
+        self.is_needed_for(self.config.settings.full_sync_standbys())
+    }
+
+    /// Do the leader's commits wait as long as this follower receives no WAL?
+    pub(super) fn commits_wait_for_stream(&self) -> bool {
+        self.is_needed_for(self.config.settings.sync_standbys)
+    }
+
+    /// Does the leader need this follower in order to have so many synchronous standbys, and its other sites?
+    fn is_needed_for(&self, standbys: u32) -> bool {
         let Some(known) = self.known_leader.as_ref().filter(|_| self.heard_leader().is_some()) else {
             return false;
         };
@@ -320,7 +331,7 @@ impl Node {
         };
         let others =
             |id| id == known.id || known.heartbeat.peers.iter().any(|peer| peer.id == id && receives(peer));
-        self.config.commits_need(self.hard.node, known.id, others)
+        self.config.commits_need(self.hard.node, known.id, standbys, others)
     }
 
     /// Where the leader's oldest WAL begins; 0 if that is not known.
@@ -336,10 +347,11 @@ impl Node {
         let working = self.working_peers();
         let works =
             |id: &NodeId| Some(*id) == self.heard_leader() || working.iter().any(|peer| peer.id == *id);
+        let others_suffice = self.config.is_quorum(works) && working.len() + 1 >= self.config.minnodes();
         let circumstances = Circumstances {
             service_mode: self.in_service_mode(),
             is_paused: self.server.replay == Replay::Paused,
-            is_dispensable: self.config.is_quorum(works) && working.len() + 1 >= self.config.minnodes(),
+            is_dispensable: others_suffice || self.commits_wait_for_stream(),
             commits_wait: self.commits_need_stream(),
         };
         circumstances.permit(force, reason).is_ok()

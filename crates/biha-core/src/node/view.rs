@@ -58,6 +58,8 @@ pub struct View {
     pub predecessors_seal: Option<Position>,
     /// This node leads and has raised the durability, but standbys may still lack commits that were acknowledged before.
     pub raises_durability: bool,
+    /// This node leads, and only referees are known to have a usable copy of its commits.
+    pub relies_on_referees: bool,
 }
 
 impl Node {
@@ -163,6 +165,9 @@ impl Node {
             awaited_wal: self.awaited_wal(),
             discarded_wal: leading.and_then(|leader| leader.discarded_wal),
             predecessors_seal: leading.and_then(|leader| leader.predecessors_seal),
+            relies_on_referees: leading.is_some()
+                && self.config.wal_voters().any(|id| self.is_referee(id))
+                && !self.has_data_follower(),
             raises_durability: (leading.and_then(|leader| leader.change.as_ref()?.old.first())).is_some_and(
                 |old| {
                     self.config.quorums_limit_loss()

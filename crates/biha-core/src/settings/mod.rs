@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 pub use self::chosen_commits::ChosenCommits;
 pub use self::table::*;
 use crate::{
-    Diagnostic, Durability, Level, MaxLoss, Millis, NodeId, Schedule, Timeline, WallTime, WhenUnavailable,
-    failure,
+    ConfigVersion, Diagnostic, Durability, Level, LevelOrigin, MaxLoss, Millis, NodeId, Schedule, Timeline,
+    WallTime, WhenUnavailable, failure,
 };
 
 /// Settings that are the same on all nodes. Times are in ms.
@@ -51,6 +51,11 @@ pub struct Settings {
     pub sync_sites_behind: bool,
     /// The level of durability from which the numbers of standbys and sites are derived.
     pub durability: Durability,
+    /// Who has chosen that level.
+    pub level_origin: LevelOrigin,
+    /// Equals the configuration's own version if the leader that made it may transfer a vote (`node/commit/vote_transfer.rs`). Any other
+    /// value means nothing, so a leader that does not know this field revokes it with each change.
+    pub vote_transfer_in: Option<ConfigVersion>,
     /// The switchover and the restart that are scheduled.
     pub schedule: Schedule,
     /// The scheduled switchover with this time is skipped unless this node leads.
@@ -85,6 +90,8 @@ impl Default for Settings {
             sync_sites_now: 0,
             sync_sites_behind: false,
             durability: Durability::default(),
+            level_origin: LevelOrigin::default(),
+            vote_transfer_in: None,
             schedule: Schedule::default(),
             switchover_from: None,
             encryption: Encryption::default(),
@@ -141,9 +148,20 @@ pub enum Setting {
     MaxReplayLag(Option<Millis>),
 }
 
+impl Setting {
+    /// Whether this change says what commits wait for without naming a level. It then replaces the default level, whose relaxed mode
+    /// would weaken it.
+    pub fn replaces_default_level(&self) -> bool {
+        matches!(self, Setting::SyncStandbys(_) | Setting::SyncSites(1..) | Setting::MaxLoss(Some(_), _))
+    }
+}
+
 impl Settings {
     /// Makes one change.
     pub fn set(&mut self, change: Setting) {
+        if self.has_default_level() && change.replaces_default_level() {
+            self.choose_durability(Level::Async, WhenUnavailable::Wait);
+        }
         match change {
             Setting::HeartbeatSendPeriod(ms) => self.heartbeat_send_period = ms,
             Setting::HeartbeatMaxLost(count) => self.heartbeat_max_lost = count,

@@ -187,7 +187,7 @@ pub const CLUSTER_SETTINGS: &[ClusterSetting] = &[
             restore: Restore::AtOnce(|new, former| new.choose_durability(former.durability.level, former.when_unavailable())),
         }),
         reference: Some(ReferenceRow {
-            default: "async",
+            default: "node,continue",
             range: "async, node, site",
             description: "The [durability level](../configure/durability.md)",
         }),
@@ -204,7 +204,7 @@ pub const CLUSTER_SETTINGS: &[ClusterSetting] = &[
             restore: Restore::WithOtherNodes,
         }),
         reference: Some(ReferenceRow {
-            default: "0",
+            default: "from the level",
             range: "0–other nodes",
             description: "The followers that must have each commit on disk (`ANY k` of all voters)",
         }),
@@ -221,8 +221,8 @@ pub const CLUSTER_SETTINGS: &[ClusterSetting] = &[
             restore: Restore::WithOtherNodes,
         }),
         reference: Some(ReferenceRow {
-            default: "-1 (off)",
-            range: "-1 to `sync_standbys`",
+            default: "from the level",
+            range: "-1 (off) to `sync_standbys`",
             description: "The minimum in [relaxed mode](../configure/durability.md#relaxed-mode)",
         }),
     },
@@ -515,6 +515,8 @@ mod tests {
             durability: crate::Durability::default(),
             max_loss: None,
             // These are states.
+            level_origin: crate::LevelOrigin::default(),
+            vote_transfer_in: None,
             sync_standbys_lowered_from: None,
             service_mode: false,
             sync_sites_now: 1,

@@ -36,8 +36,8 @@ pub enum Reason {
     NoWal,
     /// Recovery follows a timeline or a history file that leads away from the leader.
     WrongTimeline,
-    /// The startup process hangs, so this node cannot vote.
-    HungReplay,
+    /// The startup process or the WAL receiver hangs, so this node cannot vote.
+    HungProcess,
     /// PostgreSQL has paused replay because the leader has raised a setting.
     RaisedSetting,
 }
@@ -49,7 +49,7 @@ pub struct Circumstances {
     pub service_mode: bool,
     /// Replay is paused.
     pub is_paused: bool,
-    /// The other members work, and suffice for the leader.
+    /// A restart stops no writes: the other members suffice for the leader, or commits wait already.
     pub is_dispensable: bool,
     /// See [`crate::Node::commits_need_stream`].
     pub commits_wait: bool,
@@ -68,7 +68,7 @@ impl Circumstances {
             // The cause is unknown, and may lie with the leader. The other restarts are certain to help, also without a quorum.
             (Reason::NoWal, Force::Restart) => &[unattended, unpaused, dispensable],
             (Reason::WrongTimeline, Force::Restart) => &[unattended, unpaused],
-            (Reason::HungReplay | Reason::RaisedSetting, Force::Restart) => &[unattended],
+            (Reason::HungProcess | Reason::RaisedSetting, Force::Restart) => &[unattended],
             _ => return Err("that is not necessary"),
         };
         conditions.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, obstacle)| Err(obstacle))

@@ -6,7 +6,7 @@ mod recovery_start;
 pub mod retention;
 mod segment;
 
-pub use self::page_header::{LONG_PAGE_HEADER, PageHeader, SHORT_PAGE_HEADER, SegmentHeader};
+pub use self::page_header::{LONG_PAGE_HEADER, PageHeader, SHORT_PAGE_HEADER, SegmentHeader, record_end};
 pub use self::recovery_start::{RecoveryStart, backup_end, backup_history_file};
 pub use self::segment::{PARTIAL, SegmentName, SegmentSize, timeline_of_file};
 use crate::{Lsn, Position, Timeline};

@@ -1,5 +1,6 @@
 //! The headers of WAL pages (`XLogPageHeaderData` and `XLogLongPageHeaderData` in xlog_internal.h), in this machine's byte order.
 
+use super::SegmentSize;
 use crate::{Lsn, Position, Timeline};
 
 /// The bytes of the header of a page within a segment (`SizeOfXLogShortPHD`).
@@ -88,6 +89,38 @@ impl SegmentHeader {
     }
 }
 
+/// Where a record of `length` bytes ends that begins at `start`, with its padding and the page headers within it.
+pub fn record_end(start: Lsn, length: u64, page_size: u64, segment_size: SegmentSize) -> Lsn {
+    /// `MAXIMUM_ALIGNOF` on all supported platforms.
+    const ALIGNMENT: u64 = 8;
+    let (mut position, mut remaining) = (start.0, length.next_multiple_of(ALIGNMENT));
+    loop {
+        let room = page_size - position % page_size;
+        if remaining <= room {
+            return Lsn(position + remaining);
+        }
+        remaining -= room;
+        position += room;
+        position +=
+            if segment_size.is_boundary(Lsn(position)) { LONG_PAGE_HEADER } else { SHORT_PAGE_HEADER };
+    }
+}
+
 fn field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
     bytes.get(offset..)?.first_chunk().copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_ends_after_its_padding_and_the_headers_within_it() {
+        let end = |start, length| record_end(Lsn(start), length, 8192, SegmentSize::SMALLEST).0;
+        assert_eq!(end(40, 33), 80);
+        assert_eq!(end(8160, 32), 8192);
+        assert_eq!(end(8160, 33), 8192 + 24 + 8);
+        assert_eq!(end(8160, 32 + 8168 + 8), 2 * 8192 + 24 + 8);
+        assert_eq!(end((1 << 20) - 8, 24), (1 << 20) + 40 + 16);
+    }
 }

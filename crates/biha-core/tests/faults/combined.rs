@@ -122,7 +122,7 @@ impl Run {
     fn await_redundancy(&mut self) -> Result<NodeId, String> {
         wait(&mut self.cluster, "full redundancy", |cluster, leader| {
             let config = &cluster.host(leader).disk.config;
-            let (site, verdict) = (&config.settings.voting_site, config.durability());
+            let (site, verdict) = (&config.settings.voting_site, config.durability(None));
             let is_settled = |member: &Member| {
                 !member.joining
                     && (site.is_empty()

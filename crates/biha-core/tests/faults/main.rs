@@ -20,6 +20,7 @@ mod plots;
 mod probe;
 mod recovery;
 mod replay_lag;
+mod resumption;
 mod run;
 #[path = "../sim/mod.rs"]
 mod sim;

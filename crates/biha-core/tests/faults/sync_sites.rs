@@ -172,6 +172,7 @@ fn no_loss_is_forecast_only_when_the_other_site_has_the_earlier_commits() {
         let promises = |cluster: &Cluster| {
             let Some(node) = &cluster.host(far).controller else { return false };
             let heard = |member: &MemberView| Heard {
+                confirms: true,
                 id: member.id,
                 state: member.state,
                 position: member.position,
@@ -179,7 +180,10 @@ fn no_loss_is_forecast_only_when_the_other_site_has_the_earlier_commits() {
                 is_slow: false,
             };
             let heard: Vec<Heard> = node.view().members.iter().map(heard).collect();
-            node.config().site_losses(&heard)[0].1.text.contains("another site has every acknowledged commit")
+            node.config().site_losses(&heard, None)[0]
+                .1
+                .text
+                .contains("another site has every acknowledged commit")
         };
         if cluster.run_until(cluster.now + 10_000, promises) {
             return Err("it is forecast while the other site gets no WAL".to_owned());

@@ -48,6 +48,8 @@ scenarios! {
     respawn_lossless
     shutdown
     site_comes_back
+    vote_transfer
+    withdrawn_relaxation
     start
     swap_of_sites
     two_changes

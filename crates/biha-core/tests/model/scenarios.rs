@@ -372,6 +372,48 @@ pub fn relaxed() -> Scenario {
     }
 }
 
+/// Relaxed mode has taken the standby's vote, and the leader has committed alone. The referee is cut off when the standby returns, and the
+/// leader has just transferred its vote, which no other member knows yet.
+pub fn vote_transfer() -> Scenario {
+    let mut model = relaxing();
+    model.config.settings.apply_default_level();
+    model.config.derive_standbys();
+    Scenario {
+        name: "vote_transfer",
+        before: |turn| {
+            turn.isolate(NodeId(2));
+            turn.run_until(|turn| turn.state.host(NodeId(3)).disk.config.settings.vote_transfer_in.is_some());
+            turn.run_until(|turn| turn.state.queue.is_empty());
+            turn.commit(NodeId(1));
+            turn.heal();
+            turn.isolate(NodeId(3));
+            turn.run_until(|turn| turn.state.host(NodeId(1)).disk.config.members[&NodeId(3)].joining);
+        },
+        left: left(4, 2, 1),
+        reaches: &[SECOND_TERM, COMMITTED],
+        ..model
+    }
+}
+
+/// As [`relaxing`], but only the referee is cut off, and the standby has returned. The leader has just withdrawn its change.
+pub fn withdrawn_relaxation() -> Scenario {
+    Scenario {
+        name: "withdrawn_relaxation",
+        before: |turn| {
+            let is_relaxed = |turn: &Turn| turn.state.host(NodeId(1)).disk.config.settings.is_relaxed();
+            turn.cut(NodeId(1), NodeId(2));
+            turn.run_until(is_relaxed);
+            turn.heal();
+            turn.isolate(NodeId(3));
+            let told = |item: &Item| matches!(item, Item::Deliver(_, envelope) if envelope.to == NodeId(3));
+            turn.state.queue.retain(|item| !told(item));
+            turn.run_until(|turn| !is_relaxed(turn));
+        },
+        left: left(4, 2, 1),
+        ..relaxing()
+    }
+}
+
 /// A controller may be killed and started again while its server goes on.
 pub fn respawn() -> Scenario {
     Scenario {

@@ -131,6 +131,7 @@ pub fn settings(args: &mut Args) -> Parsed<Settings> {
         sync_standbys_min: args.key_or("sync_min", usual.sync_standbys_min)?,
         lossless: args.key_or("lossless", usual.lossless)?,
         service_mode: args.switch("service_mode", false)?,
+        level_origin: if args.flag("upgraded") { LevelOrigin::Unrecorded } else { LevelOrigin::Operator },
         ..usual
     })
 }
@@ -164,6 +165,10 @@ pub fn config(args: &mut Args, count: u32) -> Parsed<ClusterConfig> {
     }
     if let Some(member) = args.key::<u32>("unelectable")?.and_then(|id| config.members.get_mut(&NodeId(id))) {
         member.can_be_leader = false;
+    }
+    if args.flag("default-level") {
+        config.settings.apply_default_level();
+        config.derive_standbys();
     }
     config.version = args.version("config")?.unwrap_or_default();
     Ok(config)

@@ -177,14 +177,14 @@ impl Scene {
                 self.cluster.boot(id);
             }
             "announce" => {
-                // The node says to all others that it reads the formats of this release.
-                let from = args.node()?;
+                // The node says to all others which formats it reads: by default those of this release.
+                let (from, revision) = (args.node()?, args.key_or("revision", wire::REVISION)?);
                 let others: Vec<NodeId> = self.cluster.hosts.keys().filter(|id| *id != from).collect();
                 for to in others {
                     let Some(node) = &self.cluster.host(from).controller else {
                         return Err("it is down".into());
                     };
-                    let said = node.envelope(to, Message::Reads(wire::REVISION));
+                    let said = node.envelope(to, Message::Reads(revision));
                     self.cluster.step(to, Input::Message(said));
                 }
             }
@@ -219,7 +219,7 @@ impl Scene {
                 let config = &self.cluster.host(args.node()?).disk.config;
                 return Ok(format!(
                     "{}; sync_standbys {}",
-                    config.durability().text,
+                    config.durability(None).text,
                     config.settings.sync_standbys
                 ));
             }

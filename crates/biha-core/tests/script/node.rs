@@ -343,6 +343,7 @@ fn server(args: &mut Args) -> Parsed<Input> {
         has_consumers: args.flag("has-consumers"),
         sealed_at: None,
         decodes: false,
+        commits_await_replay: false,
         oldest_wal: Lsn(args.key_or("oldest", 0)?),
         flushed: Lsn(0),
         sync_flushed: Lsn(args.key_or("synced", 0)?),

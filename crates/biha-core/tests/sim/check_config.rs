@@ -55,7 +55,12 @@ impl Cluster {
         if leads && self.checks.two_leaders && config.members.len() < disk.config.members.len() {
             self.checks.spoiled = true;
         }
-        if leads {
+        // The last leader may transfer a vote without leading.
+        let transfers_vote = config.version.leader == id
+            && disk.config.settings.vote_transfer_in == Some(disk.config.version)
+            && config.version.term == disk.config.version.term
+            && config.version > disk.config.version;
+        if leads || transfers_vote {
             let known = self.checks.made_of.insert(config.version, disk.config.version);
             if known.is_some_and(|known| known != disk.config.version) {
                 let text = format!("n{id} makes version {:?} a second time", config.version);

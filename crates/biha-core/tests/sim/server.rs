@@ -117,6 +117,7 @@ impl Server {
             disk_full: false,
             lacks_slots: self.lacks_slots,
             has_consumers: self.has_consumers,
+            commits_await_replay: false,
             sealed_at: None,
             decodes: false,
             written: Lsn(0),

@@ -175,7 +175,11 @@ fn missing_confirmations(cluster: &Cluster, standbys: &Standbys) -> Option<Probl
             format!(
                 "commits wait: {synchronous} of the {needed} required synchronous standbys confirm WAL{silent}"
             ),
-            "Start, repair or add followers. The waiting commits complete as soon as enough followers have caught up.",
+            &format!(
+                "Start, repair or add followers. With synchronous_commit = remote_apply, only those count that replay WAL. The waiting \
+                 commits complete as soon as enough followers have caught up. To continue with fewer copies meanwhile: \
+                 bihactl settings set biha.sync_standbys_min={synchronous}"
+            ),
         ),
         _ if other_sites < cluster.sites.now as usize => problem(
             format!(

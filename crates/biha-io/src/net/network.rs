@@ -192,10 +192,15 @@ impl Network {
         let Outgoing::Active(token, _) = peer.out else { return Ok(false) };
         let Some(link) = self.links.get_mut(&token) else { return Ok(false) };
         let may_be_first = link.hello_sent || matches!(envelope.message, Message::Hello(_));
-        if !may_be_first || !wire::can_read(peer.revision(), &envelope.message) {
+        let reader = match envelope.message {
+            // A passive node announces nothing, but must learn of its removal. No member works without reading the configuration.
+            Message::Config(_) if peer.revision() == wire::UNANNOUNCED => wire::REVISION,
+            _ => peer.revision(),
+        };
+        if !may_be_first || !wire::can_read(reader, &envelope.message) {
             return Ok(false);
         }
-        peer.queue.push(&envelope.message, wire::encode_for(envelope, peer.revision())?);
+        peer.queue.push(&envelope.message, wire::encode_for(envelope, reader)?);
         link.hello_sent = true;
         self.drain_queue(token);
         Ok(true)

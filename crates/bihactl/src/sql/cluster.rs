@@ -154,6 +154,8 @@ pub struct ClusterView {
     pub minnodes: i32,
     /// Other nodes that must have a commit before it is acknowledged, as it was set.
     pub sync_standbys: i32,
+    /// How few it may become; -1 if it must not be lowered.
+    pub sync_standbys_min: i32,
     /// How many it is now. That is fewer while some are missing, if `sync_standbys_min` allows it; `None` if not known.
     pub sync_standbys_now: Option<i32>,
     /// Other sites that must have a commit before it is acknowledged, as it was set.
@@ -251,9 +253,10 @@ impl ClusterView {
         self.node(self.leader?)
     }
 
-    /// Says that commits wait for fewer standbys than was set, if they do.
+    /// Says that commits wait for fewer standbys than was set, if they do although the cluster has such a standby.
     pub fn relaxed(&self) -> Option<String> {
-        let now = self.sync_standbys_now.filter(|now| *now < self.sync_standbys)?;
+        let has_standby = self.nodes.iter().filter(|node| node.can_vote && node.receives_wal()).count() > 1;
+        let now = self.sync_standbys_now.filter(|now| has_standby && *now < self.sync_standbys)?;
         Some(commits_wait_for(u32::try_from(now).ok()?, u32::try_from(self.sync_standbys).ok()?))
     }
 
@@ -314,7 +317,7 @@ SELECT c.id::int, c.host::text, c.port::int, c.biha_port::int, c.mode::text, c.j
        coalesce(current_setting('biha.encryption', true), '') = 'require',
        coalesce(nullif(current_setting('biha.data_standings', true), '')::json ->> c.id::text,
                 CASE WHEN nullif(current_setting('biha.unverified_nodes', true), '')::jsonb @> to_jsonb(c.id) THEN 'pending' END, 'trusted'),
-       coalesce(current_setting('biha.backup_state', true), '') AS backup_state
+       coalesce(current_setting('biha.backup_state', true), '') AS backup_state, c.sync_standbys_min::int
 FROM biha.config() c
      LEFT JOIN biha.status_v s ON s.id = c.id
      LEFT JOIN biha.nodes_v n ON n.id = c.id
@@ -404,6 +407,7 @@ fn read_members(client: &mut Client) -> Result<ClusterView> {
         (view.nquorum, view.minnodes) = (row.get(14), row.get(15));
         (view.lossless, view.lossless_why) = (row.get(16), row.get(17));
         (view.sync_standbys, view.sync_standbys_now) = (row.get(19), row.get(20));
+        view.sync_standbys_min = row.get("sync_standbys_min");
         view.service_mode = row.get(21);
         view.archive_behind = row.get(22);
         view.backups = serde_json::from_str(row.get("backup_state")).unwrap_or_default();

@@ -170,6 +170,7 @@ fn cluster(client: &mut Client, view: &ClusterView) -> Result<Cluster> {
             now: view.sync_standbys_now.map_or(standbys, i32::unsigned_abs),
             configured: standbys,
         },
+        missing_standbys: None,
         sites: Awaited { now: view.sync_sites_now, configured: view.sync_sites },
         max_loss: view.max_loss.as_ref().map(|max_loss| (max_loss.bound.clone(), max_loss.in_force)),
         durability: view.durability.clone().map(|shown| DurabilityVerdict {
@@ -177,6 +178,7 @@ fn cluster(client: &mut Client, view: &ClusterView) -> Result<Cluster> {
             when_unavailable: shown.when_unavailable,
             in_force: shown.in_force,
             text: shown.verdict,
+            impairment: None,
         }),
         error: error.map(|row| OwnError { kind: row.get(0), message: row.get(1), remedy: row.get(2) }),
         awaited_wal: view.missing_wal.clone().filter(|wal| !wal.is_discarded()).map(|wal| AwaitedWal {

@@ -80,6 +80,7 @@ impl EarlierFields {
         let (level, when) = (self.durability.and_then(|text| parse::durability(&text).ok()))
             .unwrap_or((Level::Async, WhenUnavailable::Wait));
         config.settings.choose_durability(level, when);
+        config.settings.level_origin = biha_core::LevelOrigin::Unrecorded;
         config.settings.sync_standbys = self.was_synchronous.into();
         config.settings.max_loss = self.max_loss.and_then(|text| text.parse().ok());
         // Those versions gave every restored cluster the default of a new one.

@@ -187,7 +187,12 @@ fn an_old_and_much_edited_server_is_converted_and_leaves_again() {
         assert!(reloaded.elapsed() < Duration::from_secs(60), "it was not reloaded");
     }
 
-    assert!(server.convert(&[]).status.success());
+    let refusal = server.convert(&[]);
+    assert!(
+        !refusal.status.success() && String::from_utf8_lossy(&refusal.stderr).contains("--durability node")
+    );
+    assert_eq!(server.read("pg_hba.conf"), before.1);
+    assert!(server.convert(&["--durability=node,continue"]).status.success());
     for (name, value) in [
         ("shared_preload_libraries", "biha, auto_explain"),
         ("max_wal_senders", "40"),

@@ -31,7 +31,7 @@ fn outage(
     undo(cluster, old)?;
     let verdict = judge(cluster, &record)?;
     verdict.expect_one_leader()?;
-    if cluster.builder.sync_standbys > 0 {
+    if cluster.builder.is_synchronous() {
         verdict.expect_nothing_lost()?;
     }
     Ok(ms(record.outage(from)))

@@ -75,8 +75,12 @@ impl Setup {
         let mut builder = Cluster::builder()
             .network(Network::Loopback)
             .setting("autovacuum", "off")
-            .setting("checkpoint_timeout", "1d")
-            .sync_standbys(matches!(self, Setup::PlainSynchronous | Setup::BihaSynchronous).into());
+            .setting("checkpoint_timeout", "1d");
+        builder.sync_standbys = match self {
+            Setup::BihaSynchronous => None,
+            Setup::PlainSynchronous => Some(1),
+            _ => Some(0),
+        };
         builder.encrypted = self != Setup::PlainWithoutTls;
         builder.separate_inodes = true;
         let cluster = if self.has_biha() { builder } else { builder.plain() }.start()?;
@@ -90,7 +94,7 @@ impl Setup {
         let streams = cluster.settle()?.value(&format!(
             "SELECT count(*) FROM pg_stat_replication JOIN pg_stat_ssl USING (pid) WHERE ssl = {} AND (sync_state = 'quorum') = {}",
             cluster.builder.encrypted,
-            cluster.builder.sync_standbys > 0
+            cluster.builder.is_synchronous()
         ))?;
         ensure!(streams == "2", "{streams} standbys of {self:?} have the intended encryption and durability");
         Ok(cluster)

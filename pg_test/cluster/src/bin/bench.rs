@@ -77,7 +77,6 @@ fn plan() -> Vec<(Builder, Vec<Repeated>)> {
             vec![
                 repeated("switchover", 200.0, switchover),
                 repeated("crash of the leader's postmaster", 150.0, crash),
-                repeated("rejoin after crash, 64 MB diverged", 3000.0, faults::rejoin_diverged),
                 repeated("crash, followers have 1 GB to replay", 15_000.0, faults::crash_with_replay),
             ],
         ),
@@ -95,10 +94,11 @@ fn plan() -> Vec<(Builder, Vec<Repeated>)> {
             vec![repeated("return of a lost site", 15_000.0, sites::return_of_lost_site)],
         ),
         (
-            default_cluster().sync_standbys(1),
+            default_cluster().asynchronous(),
             vec![
-                repeated("switchover, one synchronous standby", 250.0, switchover),
-                repeated("crash, one synchronous standby", 250.0, crash),
+                repeated("switchover, asynchronous", 200.0, switchover),
+                repeated("crash, asynchronous", 150.0, crash),
+                repeated("rejoin after crash, 64 MB diverged", 3000.0, faults::rejoin_diverged),
             ],
         ),
         (

@@ -26,6 +26,7 @@ fn print_outage(cluster: &Cluster, oracle: Oracle, from: Instant) -> Result<()> 
     let record = oracle.stop()?;
     let verdict = judge(cluster, &record)?;
     verdict.expect_one_leader()?;
+    verdict.expect_nothing_lost()?;
     say(format!(
         "  longest pause between two acknowledged writes: {} ms; {} rows acknowledged, {} of them lost",
         record.outage(from).as_millis(),

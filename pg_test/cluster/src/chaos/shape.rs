@@ -34,18 +34,21 @@ impl Shape {
     pub const ALL: [Shape; 6] =
         [Shape::Three, Shape::Five, Shape::Referee, Shape::RefereeWithWal, Shape::Relaxed, Shape::TwoSites];
 
-    /// Adds the members and the number of synchronous standbys to a builder.
+    /// Adds the members to a builder. A lossless round has the default level, unless the shape is about another setting.
     pub fn members(self, builder: Builder, lossless: bool) -> Builder {
         let builder = match self {
             Shape::Three => builder.nodes(3),
             Shape::Five | Shape::TwoSites => builder.nodes(5),
-            Shape::Referee => builder.nodes(2).referee(),
+            Shape::Referee | Shape::Relaxed => builder.nodes(2).referee(),
             Shape::RefereeWithWal => builder.nodes(2).referee_with_wal(),
-            Shape::Relaxed => builder.nodes(2).referee().sync_standbys_min(if lossless { 0 } else { -1 }),
         };
-        // A quorum of five members is three, so a commit needs two standbys to be on a quorum. With three members it needs one.
-        let standbys = if builder.nodes == 5 { 2 } else { 1 };
-        builder.sync_standbys(if lossless { standbys } else { 0 })
+        match self {
+            _ if !lossless => builder.asynchronous(),
+            Shape::Referee => builder.sync_standbys(1),
+            // A quorum of five members is three, so a commit needs two standbys to be on a quorum.
+            Shape::TwoSites => builder.sync_standbys(2),
+            Shape::Three | Shape::Five | Shape::RefereeWithWal | Shape::Relaxed => builder,
+        }
     }
 
     /// Makes the settings that need a running cluster.

@@ -32,7 +32,6 @@ fn expected() -> Vec<Expected> {
             "a follower is asked",
         ),
         expect("WARNING:  canceling wait for synchronous replication", "cancelled by the test"),
-        expect("WARNING:  canceling the wait for synchronous replication", "ended by the controller"),
         expect("WARNING:  acknowledged commits can be lost", "a setting of the test"),
         expect("ERROR:  canceling statement due to user request", "cancelled by the test"),
         expect("ERROR:  this server has not replayed", "what is awaited never comes"),
@@ -131,7 +130,7 @@ fn after_a_crash_of_the_leader_clients_learn_what_became_of_their_commits() {
             two_phase.query("PREPARE TRANSACTION 'one'")?;
             cluster.wait_caught_up(LONG_ENOUGH)?;
             // From now on the leader confirms what no other node gets: of the first transaction the commit alone.
-            old.freeze_walsenders()?;
+            old.stop_replicating()?;
             half.query("COMMIT")?;
             lost.push(begin(&late)?);
             late.query("COMMIT")?;

@@ -23,7 +23,7 @@ use biha_cluster_tests::tools::Running;
 use biha_cluster_tests::wait::{wait_for, wait_until};
 
 use crate::archive::Archive;
-use crate::common::{LONG_ENOUGH, expect_little_lost, failover_lines};
+use crate::common::{LONG_ENOUGH, expect_no_loss, failover_lines};
 use crate::in_place_upgrade::commands::{Commands, allow_earlier_release, expect_version};
 use crate::restore_in_place::{Mistake, RESTORED, expect_rows, restore_lines};
 use crate::under_lag;
@@ -203,7 +203,7 @@ fn nodes_look_after_themselves() {
 
         let verdict = judge(cluster, &oracle.stop()?)?;
         figures.note("lost", verdict.lost.len());
-        expect_little_lost(&verdict)?;
+        expect_no_loss(&verdict)?;
         for node in cluster.nodes() {
             let log = fs::read_to_string(&node.log)?;
             ensure!(!log.contains("not for everybody"), "the log of node {} has the password", node.id);

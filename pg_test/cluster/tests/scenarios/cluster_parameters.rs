@@ -214,7 +214,7 @@ fn a_node_applies_only_what_it_can_start_with() {
 
             // The leader applies a version that no follower receives, so the failover loses it.
             cluster.settle()?;
-            leader.freeze_walsenders()?;
+            leader.stop_replicating()?;
             leader.biha("SELECT biha.set_parameter('work_mem', '6MB')")?;
             wait_setting(leader, "work_mem", "6MB")?;
             leader.kill_all()?;

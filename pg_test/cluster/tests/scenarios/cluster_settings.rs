@@ -34,7 +34,7 @@ fn one_file_holds_every_setting() {
         }
         ensure!(with_file("diff", &first, 0)?.trim().is_empty(), "the file differs from its cluster");
 
-        let edited = first.replace("'async'", "'node,continue'\nwork_mem = 5MB")
+        let edited = first.replace("'node,continue'", "'node'\nwork_mem = 5MB")
             + "\n[node 2]\nbiha.node_priority = 300\nbiha.site = south\n[all]\nbiha.max_replay_lag = 1min\n";
         let said = with_file("diff", &edited, 0)?;
         ensure!(said.contains("+ [node 2] biha.site = 'south'") && said.contains("+ work_mem"), "{said}");
@@ -46,7 +46,7 @@ fn one_file_holds_every_setting() {
         with_file("apply -U postgres", &edited, 0)?;
         let in_force = "SELECT concat_ws(' ', level, when_unavailable, sync_standbys, priority, current_setting('biha.sites')) \
                         FROM biha.durability(), biha.config() WHERE id = 2";
-        let expected = r#"node continue 1 300 {"2":"south"}"#;
+        let expected = r#"node wait 1 300 {"2":"south"}"#;
         ensure!(leader.biha_value(in_force)? == expected, "{}", leader.biha_value(in_force)?);
         ensure!(with_file("apply --json", &edited, 0)?.contains(r#""changed":false"#));
         // This is a file of a release that had only parameters.

@@ -123,7 +123,8 @@ pub fn recover(cluster: &Cluster, node: &Node, backup: &Path, words: &[&str], co
 }
 
 /// Log lines of a fenced leader, of a crashed one, and of one that was lost at once.
-const FENCED: [Expected; 9] = [
+const FENCED: [Expected; 10] = [
+    expect("WARNING:  canceling the wait for synchronous replication", "a deposed leader ends its sessions"),
     expect("ERROR:  cannot execute*: this node does not accept writes now", "a fenced leader is written to"),
     expect(
         "logical replication *FATAL:  cannot execute*: this node does not accept writes now",
@@ -144,13 +145,18 @@ const FENCED: [Expected; 9] = [
     expect("FATAL:  terminating connection due to unexpected postmaster exit", "killed by the test"),
 ];
 
+/// With the default level there is one leader at a time, and no acknowledged row is lost.
+pub fn expect_no_loss(verdict: &Verdict) -> Result<()> {
+    verdict.expect_one_leader()?;
+    verdict.expect_nothing_lost()
+}
+
 /// An asynchronous cluster may lose its last rows, but none that all followers had flushed.
 pub fn expect_little_lost(verdict: &Verdict) -> Result<()> {
     expect_lost_at_most(verdict, LOST_MAX)
 }
 
-/// Stops the load after an asynchronous failover, notes its outage and the lost rows, and checks them with
-/// [`expect_little_lost`].
+/// Stops the load after a failover, notes its outage, and checks the rows with [`expect_no_loss`].
 pub fn judge_failover(
     cluster: &Cluster,
     oracle: Oracle,
@@ -159,10 +165,7 @@ pub fn judge_failover(
 ) -> Result<()> {
     let record = oracle.stop()?;
     figures.time("outage", record.outage(fault));
-    let verdict = judge(cluster, &record)?;
-    figures.note("replicated", record.replicated.len());
-    figures.note("lost", verdict.lost.len());
-    expect_little_lost(&verdict)
+    expect_no_loss(&judge(cluster, &record)?)
 }
 
 /// [`expect_little_lost`] for a leader that was cut off from the other nodes, and not from its clients.
@@ -223,7 +226,7 @@ pub fn wait_recorded(node: &Node, run: &str) -> Result<()> {
 
 /// Lets the leader's WAL diverge: it creates a table that no other node receives.
 pub fn diverge(leader: &Node, rows: u32) -> Result<()> {
-    leader.freeze_walsenders()?;
+    leader.stop_replicating()?;
     leader.query(&format!(
         "CREATE TABLE only_here AS SELECT n, repeat('x', 100) FROM generate_series(1, {rows}) n"
     ))?;

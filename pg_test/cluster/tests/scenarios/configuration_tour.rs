@@ -63,7 +63,7 @@ fn convert(cluster: &mut Cluster, configuration: &str) -> Result<()> {
 /// The former leader has a row on disk that the others lack.
 fn fail_over_and_rewind(cluster: &Cluster) -> Result<()> {
     let old = cluster.settle()?;
-    old.freeze_walsenders()?;
+    old.stop_replicating()?;
     old.query("SET synchronous_commit = local; INSERT INTO public.t VALUES (-1)")?;
     old.query("CHECKPOINT")?;
     old.kill_all()?;

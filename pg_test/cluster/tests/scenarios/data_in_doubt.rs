@@ -258,7 +258,7 @@ fn a_file_that_cannot_be_opened_is_found_beside_a_dispute_and_without_a_follower
 
 #[test]
 fn a_node_that_has_missed_a_term_waits_for_its_leader() {
-    run(test_name!(), Cluster::builder().nodes(2).referee(), &fault_lines(), |cluster, _| {
+    run(test_name!(), Cluster::builder().asynchronous().nodes(2).referee(), &fault_lines(), |cluster, _| {
         let [stale, last] = [1, 2].map(|id| cluster.node(id));
         cluster.settle()?.kill_all()?;
         cluster

@@ -257,13 +257,10 @@ fn survive<'a>(
 fn every_driver_writes_again_after_each_fault() {
     let builder = with_http().encrypted().sync_standbys(1).initdb("--encoding=UTF8");
     let mut expected = failover_lines();
-    expected.extend([
-        expect(
-            "WARNING:  canceling the wait for synchronous replication and terminating",
-            "a leader was cut off",
-        ),
-        expect("FATAL:  pg_hba.conf rejects connection", "pgx tries a read-only node again without TLS"),
-    ]);
+    expected.push(expect(
+        "FATAL:  pg_hba.conf rejects connection",
+        "pgx tries a read-only node again without TLS",
+    ));
     require(Need::External("drivers".into()));
     run(test_name!(), builder, &expected, |cluster, figures| {
         prepare(cluster)?;

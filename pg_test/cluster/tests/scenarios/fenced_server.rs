@@ -237,7 +237,7 @@ fn commit_that_outlasts_the_lease_is_not_confirmed() {
         let emptied = old.value("SELECT oid::regclass FROM pg_class WHERE relname = 'emptied'")?;
         let holds = Session::open(&old.address, "postgres", LONG_ENOUGH)?;
         cluster.wait_caught_up(LONG_ENOUGH)?;
-        old.freeze_walsenders()?;
+        old.stop_replicating()?;
         let mark = old.log_mark();
         holds.query(&format!("BEGIN; LOCK TABLE {emptied} IN ACCESS SHARE MODE"))?;
         thread::scope(|scope| -> Result<()> {

@@ -29,7 +29,7 @@ fn checks(node: &Node) -> Result<[u16; 4]> {
     Ok([
         status(node, "/replica")?,
         status(node, "/read-only")?,
-        status(node, "/async")?,
+        status(node, "/quorum")?,
         status(node, "/readiness")?,
     ])
 }

@@ -102,7 +102,7 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
     ("add_to_ssn", &[("2", NO_NODE)]),
     ("remove_from_ssn", &[("2", NO_NODE)]),
     ("set_sync_sites", &[("0", &["-1", "1", "-2147483648", "2147483647"])]),
-    ("set_sync_standbys_min", &[("-1", &["-2", "1", "-2147483648", "2147483647"])]),
+    ("set_sync_standbys_min", &[("-1", &["-2", "2", "-2147483648", "2147483647"])]),
     (
         "force_quorum",
         &[

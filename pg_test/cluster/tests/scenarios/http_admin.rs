@@ -154,6 +154,7 @@ fn the_configuration_is_patched(cluster: &Cluster) -> Result<()> {
     let leader = cluster.settle()?;
     let follower = cluster.others(leader.id)[0];
     let patch = |node, user, body| call(node, user, "PATCH /config", &body);
+    check(patch(leader, SUPERUSER, json!({ "synchronous_mode": false })), 200, "\"synchronous_mode\":false")?;
     let versions = || leader.biha_value("SELECT count(*) FROM biha.parameter_versions");
     let text = "it's \\ $1; --";
     let first = json!({ "synchronous_mode": true, "postgresql": {

@@ -47,9 +47,9 @@ fn health_checks_answer_as_patronis_do() {
             ("/replica?replication_state=in%20archive%20recovery", 503, 503),
             ("/standby", 503, 200),
             ("/read-only", 200, 200),
-            ("/async", 503, 200),
+            ("/async", 503, 503),
             ("/sync", 503, 503),
-            ("/quorum", 503, 503),
+            ("/quorum", 503, 200),
             ("/read-only-sync", 200, 503),
             ("/health", 200, 200),
             ("/liveness", 200, 200),
@@ -75,11 +75,11 @@ fn health_checks_answer_as_patronis_do() {
         expect_answers_to_scripts(leader)?;
         expect_events_at_once(leader)?;
         expect_what_plugins_read(leader, follower)?;
-        leader.biha_value("SELECT biha.set_sync_standbys(1)")?;
-        wait_until("the followers to be a quorum", LONG_ENOUGH, || {
+        leader.biha_value("SELECT biha.set_sync_standbys(0)")?;
+        wait_until("the followers to be asynchronous", LONG_ENOUGH, || {
             let seen =
                 [status(follower, "/quorum")?, status(follower, "/sync")?, status(follower, "/async")?];
-            ensure!(seen == [200, 503, 503], "/quorum, /sync, /async: {seen:?}");
+            ensure!(seen == [503, 503, 200], "/quorum, /sync, /async: {seen:?}");
             Ok(())
         })?;
         leader.biha_value("SELECT biha.set_sync_standbys(2)")?;

@@ -23,7 +23,7 @@ use biha_cluster_tests::wait::{judges_times, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::{LONG_ENOUGH, expect_little_lost, failover_lines};
+use crate::common::{LONG_ENOUGH, expect_no_loss, failover_lines};
 
 /// Longest pause of writes through HAProxy, which asks twice a second.
 const OUTAGE: Duration = Duration::from_secs(3);
@@ -84,7 +84,7 @@ fn haproxy_leads_to_the_leader() {
             figures.time(&format!("outage, {what}:"), outage);
             ensure!(outage < OUTAGE || !judges_times(), "{what}: no write came through for {outage:?}");
         }
-        expect_little_lost(&judge(cluster, &record)?)
+        expect_no_loss(&judge(cluster, &record)?)
     });
 }
 

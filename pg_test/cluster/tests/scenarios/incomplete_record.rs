@@ -16,7 +16,7 @@ use crate::referee::{Kind, follower};
 
 /// No page may be written after the record, because the scenario removes that WAL.
 fn builder() -> Builder {
-    Cluster::builder().setting("bgwriter_lru_maxpages", "0")
+    Cluster::builder().asynchronous().setting("bgwriter_lru_maxpages", "0")
 }
 
 fn lines() -> Vec<Expected> {

@@ -113,7 +113,7 @@ fn a_node_without_a_summarizer_leads_again_after_a_crash() {
 /// Only the delayed node 3 receives the truncation, and summarizes it without replaying it.
 #[test]
 fn a_trim_discards_the_summaries_of_the_discarded_wal() {
-    run(test_name!(), summarizing().nodes(3).referee(), &lines(), |cluster, _| {
+    run(test_name!(), summarizing().asynchronous().nodes(3).referee(), &lines(), |cluster, _| {
         let [old, new, delayed] = [1, 2, 3].map(|id| cluster.node(id));
         create_table(make_leader(cluster, 1)?)?;
         old.biha("SELECT biha.set_can_be_leader(3, false)")?;

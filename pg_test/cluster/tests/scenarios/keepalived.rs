@@ -8,7 +8,7 @@ use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::tools::{self, Running};
 
-use crate::common::{LONG_ENOUGH, expect_little_lost, failover_lines};
+use crate::common::{LONG_ENOUGH, expect_no_loss, failover_lines};
 use crate::virtual_ip::Watch;
 
 #[test]
@@ -49,7 +49,7 @@ fn keepalived_follows_the_leader() {
         for (fault, since, until) in faults {
             figures.time(fault, record.outage_between(since, until));
         }
-        expect_little_lost(&judge(cluster, &record)?)?;
+        expect_no_loss(&judge(cluster, &record)?)?;
         services.iter_mut().try_for_each(Running::end)
     });
 }

@@ -230,7 +230,7 @@ fn a_recloned_node_reports_when_a_backup_server_can_resume() {
 /// next leader.
 #[test]
 fn a_backup_server_has_no_wal_that_the_next_leader_lacks() {
-    run(test_name!(), builder(), &failover_lines(), |cluster, _| {
+    run(test_name!(), builder().asynchronous(), &failover_lines(), |cluster, _| {
         let first = cluster.leader()?;
         make_slot(cluster, first)?;
         let _consumer = receive(cluster)?;
@@ -264,7 +264,7 @@ fn expect_withheld(server: &Node, end: &str) -> Result<()> {
 /// and the shutdown ends nevertheless.
 #[test]
 fn a_backup_server_waits_for_an_absent_node_that_can_be_elected() {
-    run(test_name!(), builder().nodes(2).referee(), &Kind::Voter.lines(), |cluster, _| {
+    run(test_name!(), builder().asynchronous().nodes(2).referee(), &Kind::Voter.lines(), |cluster, _| {
         let (first, second) = (make_leader(cluster, 1)?, cluster.node(2));
         first.value("SELECT pg_create_physical_replication_slot('w', true)")?;
         second.wait_biha_value(

@@ -13,7 +13,7 @@ use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::tools;
 use biha_cluster_tests::wait::{judges_times, wait_until};
 
-use crate::common::{LONG_ENOUGH, expect_little_lost, failover_lines};
+use crate::common::{LONG_ENOUGH, expect_no_loss, failover_lines};
 
 /// Switchovers, and crashes after them.
 const ROUNDS: usize = 3;
@@ -61,7 +61,7 @@ fn clients_of_haproxy_follow_the_leader() {
             let fast = some.iter().any(|outage| *outage < WAIT_OF_HAPROXY);
             ensure!(fast || !judges_times(), "clients could not write after a {change} for {some:?}");
         }
-        expect_little_lost(&judge(cluster, &record)?)?;
+        expect_no_loss(&judge(cluster, &record)?)?;
 
         // HAProxy's next three checks get no connection, as during a short loss of packets.
         let old = cluster.leader()?;

@@ -183,7 +183,7 @@ fn a_failover_slot_goes_on_at_the_next_leader() {
         ensure!(changes(old)? == "1", "the consumer did not get the row");
         figures.time("without a follower read after", since.elapsed());
 
-        old.freeze_walsenders()?;
+        old.stop_replicating()?;
         old.query("INSERT INTO t VALUES (2)")?;
         let read = old.query(
             "SET statement_timeout = '2s'; SELECT pg_logical_slot_get_changes('cdc', NULL, NULL); RESET statement_timeout",
@@ -232,7 +232,7 @@ fn an_idle_consumer_learns_a_position_that_was_withheld() {
         let writer = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'background writer'";
         let writer = leader.value(writer)?.parse()?;
         signal(writer, Signal::STOP)?;
-        let senders = leader.freeze_walsenders()?;
+        let senders = leader.stop_replicating()?;
         // This WAL has no changes to decode, so only a keepalive reports its position.
         leader.query("CHECKPOINT")?;
         let end = leader.value("SELECT pg_current_wal_flush_lsn()")?;
@@ -310,7 +310,7 @@ fn a_consumer_misses_nothing_over_changes_of_leader() {
     if pg_major().expect("PostgreSQL is installed") > 16 {
         return;
     }
-    let builder = Cluster::builder().nodes(1).setting("hot_standby_feedback", "on");
+    let builder = Cluster::builder().asynchronous().nodes(1).setting("hot_standby_feedback", "on");
     run(test_name!(), builder, &failover_lines(), |cluster, figures| {
         make_logical(cluster)?;
         let first = cluster.leader()?;

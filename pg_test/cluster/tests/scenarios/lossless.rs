@@ -82,7 +82,6 @@ fn expected() -> Vec<Expected> {
     let mut lines = failover_lines();
     lines.extend([
         expect("FATAL:  terminating connection due to administrator command", "terminated by the test"),
-        expect("WARNING:  canceling the wait for synchronous replication", "ended by the controller"),
         expect("WARNING:  acknowledged commits can be lost", "a setting of the test"),
         expect("ERROR:  lossless is", "what must be refused"),
         expect("ERROR:  *cannot run inside a transaction block", "what PostgreSQL refuses"),
@@ -423,7 +422,7 @@ fn lossless_change_waits_until_the_server_has_read_it() {
 /// be confirmed before that.
 #[test]
 fn lossless_change_waits_until_the_checkpointer_has_read_it() {
-    run(test_name!(), Cluster::builder(), &expected(), |cluster, _| {
+    run(test_name!(), Cluster::builder().asynchronous(), &expected(), |cluster, _| {
         let leader = cluster.wait_healthy(LONG_ENOUGH)?;
         let checkpointer = wait_process(leader, "checkpointer", LONG_ENOUGH)?.pid;
         process::signal(checkpointer, Signal::STOP)?;

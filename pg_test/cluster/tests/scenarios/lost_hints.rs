@@ -15,7 +15,7 @@ const FOREIGN_TABLE: &str = "CREATE ACCESS METHOD columns TYPE TABLE HANDLER hea
 
 /// Only a restartpoint writes pages, so that they are still dirty when a reader sets hint bits.
 fn builder() -> Builder {
-    let builder = Cluster::builder().nodes(4).heartbeat(200, 10).small_segments();
+    let builder = Cluster::builder().asynchronous().nodes(4).heartbeat(200, 10).small_segments();
     builder.setting("max_prepared_transactions", "2").setting("bgwriter_lru_maxpages", "0")
 }
 

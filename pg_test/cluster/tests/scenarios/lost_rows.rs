@@ -75,59 +75,67 @@ fn run_script(leader: &Node, script: &Path) -> Result<String> {
 
 #[test]
 fn the_script_restores_every_acknowledged_change() {
-    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, figures| {
-        let old = cluster.settle()?;
-        let restore = back_up(cluster, old)?;
-        old.query(TABLES)?;
-        let oracle = Oracle::start(cluster, Load::default())?;
-        let long = Session::open(&old.address, "postgres", LONG_ENOUGH)?;
-        long.query("BEGIN; UPDATE orders SET note = 'begun before the fork' WHERE id = 5")?;
-        old.query("CHECKPOINT")?;
-        cluster.wait_caught_up(LONG_ENOUGH)?;
-        old.freeze_walsenders()?;
-        LOST.iter().try_for_each(|sql| old.query(sql).map(drop))?;
-        long.query("COMMIT; BEGIN; INSERT INTO parts VALUES (77)")?;
-        oracle.wait_acks(50, LONG_ENOUGH)?;
-        let (record, content) = (oracle.stop()?, old.query(CONTENT)?);
-        old.query("CHECKPOINT")?;
-        old.kill_all()?;
-        let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
-        let missing = || -> Result<usize> {
-            let present: BTreeSet<_> = rows_of(new)?.into_iter().collect();
-            Ok(record.acks.iter().filter(|ack| !present.contains(&ack.key)).count())
-        };
-        figures.note("lost", missing()?);
+    run(
+        test_name!(),
+        Cluster::builder().asynchronous().small_segments(),
+        &fault_lines(),
+        |cluster, figures| {
+            let old = cluster.settle()?;
+            let restore = back_up(cluster, old)?;
+            old.query(TABLES)?;
+            let oracle = Oracle::start(cluster, Load::default())?;
+            let long = Session::open(&old.address, "postgres", LONG_ENOUGH)?;
+            long.query("BEGIN; UPDATE orders SET note = 'begun before the fork' WHERE id = 5")?;
+            old.query("CHECKPOINT")?;
+            cluster.wait_caught_up(LONG_ENOUGH)?;
+            old.freeze_walsenders()?;
+            LOST.iter().try_for_each(|sql| old.query(sql).map(drop))?;
+            long.query("COMMIT; BEGIN; INSERT INTO parts VALUES (77)")?;
+            oracle.wait_acks(50, LONG_ENOUGH)?;
+            let (record, content) = (oracle.stop()?, old.query(CONTENT)?);
+            old.query("CHECKPOINT")?;
+            old.kill_all()?;
+            let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+            let missing = || -> Result<usize> {
+                let present: BTreeSet<_> = rows_of(new)?.into_iter().collect();
+                Ok(record.acks.iter().filter(|ack| !present.contains(&ack.key)).count())
+            };
+            figures.note("lost", missing()?);
 
-        let of_node = lost(cluster, old, "of_node", &[], 0)?;
-        old.start()?;
-        cluster.settle()?;
-        ensure!(!lost(cluster, old, "refused", &[], 1)?.exists());
-        let failed = cluster.directory.join("failed").display().to_string();
-        let failing = format!("KEY={MARKER} false %d");
-        let said = expect_exit(cluster, old, &["lost", "-o", &failed, "--from-backup", &failing], 2)?;
-        expect_no_marker("the failed restore", &said)?;
-        let of_backup = lost(cluster, old, "of_backup", &["--from-backup", &restore], 0)?;
-        let script = |output: &Path| fs::read_to_string(output.join("postgres/lost.sql"));
-        ensure!(script(&of_node)? == script(&of_backup)?);
-        ensure!(missing()? >= 40 && new.query(CONTENT)? != content, "the command has written to the cluster");
+            let of_node = lost(cluster, old, "of_node", &[], 0)?;
+            old.start()?;
+            cluster.settle()?;
+            ensure!(!lost(cluster, old, "refused", &[], 1)?.exists());
+            let failed = cluster.directory.join("failed").display().to_string();
+            let failing = format!("KEY={MARKER} false %d");
+            let said = expect_exit(cluster, old, &["lost", "-o", &failed, "--from-backup", &failing], 2)?;
+            expect_no_marker("the failed restore", &said)?;
+            let of_backup = lost(cluster, old, "of_backup", &["--from-backup", &restore], 0)?;
+            let script = |output: &Path| fs::read_to_string(output.join("postgres/lost.sql"));
+            ensure!(script(&of_node)? == script(&of_backup)?);
+            ensure!(
+                missing()? >= 40 && new.query(CONTENT)? != content,
+                "the command has written to the cluster"
+            );
 
-        apply(new, &of_node)?;
-        ensure!(missing()? == 0 && new.query(CONTENT)? == content, "{}", script(&of_node)?);
-        let equal_rows = format!(
-            "CREATE TEMP TABLE csv (change text, conflict text, LIKE orders, old json);
+            apply(new, &of_node)?;
+            ensure!(missing()? == 0 && new.query(CONTENT)? == content, "{}", script(&of_node)?);
+            let equal_rows = format!(
+                "CREATE TEMP TABLE csv (change text, conflict text, LIKE orders, old json);
              COPY csv FROM '{}/postgres/public.orders.csv' CSV HEADER;
              SELECT count(*) FROM (SELECT id, note, at, x FROM csv INTERSECT TABLE orders) equal",
-            of_node.display()
-        );
-        ensure!(new.value(&equal_rows)? == "5");
-        ensure!(new.value("INSERT INTO orders DEFAULT VALUES RETURNING id > 12")? == "t");
-        Ok(())
-    });
+                of_node.display()
+            );
+            ensure!(new.value(&equal_rows)? == "5");
+            ensure!(new.value("INSERT INTO orders DEFAULT VALUES RETURNING id > 12")? == "t");
+            Ok(())
+        },
+    );
 }
 
 #[test]
 fn conflicts_and_ddl_are_named() {
-    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
+    run(test_name!(), Cluster::builder().asynchronous().small_segments(), &fault_lines(), |cluster, _| {
         let old = cluster.settle()?;
         old.query(TABLES)?;
         cluster.settle()?.freeze_walsenders()?;
@@ -165,7 +173,7 @@ fn conflicts_and_ddl_are_named() {
 
 #[test]
 fn the_script_neither_destroys_nor_skips_rows() {
-    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
+    run(test_name!(), Cluster::builder().asynchronous().small_segments(), &fault_lines(), |cluster, _| {
         let old = cluster.settle()?;
         old.query(
             "CREATE TABLE parent (id numeric PRIMARY KEY, name text UNIQUE);
@@ -211,7 +219,7 @@ fn the_script_neither_destroys_nor_skips_rows() {
 
 #[test]
 fn the_script_runs_on_unusual_schemas() {
-    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
+    run(test_name!(), Cluster::builder().asynchronous().small_segments(), &fault_lines(), |cluster, _| {
         let old = cluster.settle()?;
         let in_ascii = |sql| client::query(&old.address, "ascii", sql, LONG_ENOUGH);
         old.query(
@@ -271,7 +279,8 @@ fn the_script_runs_on_unusual_schemas() {
 
 #[test]
 fn the_script_repeats_no_effect_of_a_trigger_a_rule_or_a_prepared_transaction() {
-    let builder = Cluster::builder().small_segments().setting("max_prepared_transactions", "2");
+    let builder =
+        Cluster::builder().asynchronous().small_segments().setting("max_prepared_transactions", "2");
     run(test_name!(), builder, &fault_lines(), |cluster, _| {
         let old = cluster.settle()?;
         old.query(
@@ -326,7 +335,7 @@ fn the_script_repeats_no_effect_of_a_trigger_a_rule_or_a_prepared_transaction() 
 
 #[test]
 fn the_script_omits_what_was_vacuumed_or_has_another_meaning_in_the_cluster() {
-    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
+    run(test_name!(), Cluster::builder().asynchronous().small_segments(), &fault_lines(), |cluster, _| {
         let old = cluster.settle()?;
         old.query(
             "CREATE TABLE half (n int); CREATE TABLE frozen (n int); CREATE TABLE widened AS SELECT 1 AS n;
@@ -394,37 +403,43 @@ fn ledger_transaction(random: &mut Random) -> String {
 
 #[test]
 fn a_ledger_stays_balanced_after_the_unedited_script() {
-    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, figures| {
-        let seed = std::env::var("SEED").map_or(Ok(1), |text| text.parse())?;
-        let (old, mut random) = (cluster.settle()?, Random::new(seed));
-        let mut write = |node: &Node, count| {
-            (0..count).try_for_each(|_| node.query(&ledger_transaction(&mut random)).map(drop))
-        };
-        old.query(&format!(
+    run(
+        test_name!(),
+        Cluster::builder().asynchronous().small_segments(),
+        &fault_lines(),
+        |cluster, figures| {
+            let seed = std::env::var("SEED").map_or(Ok(1), |text| text.parse())?;
+            let (old, mut random) = (cluster.settle()?, Random::new(seed));
+            let mut write = |node: &Node, count| {
+                (0..count).try_for_each(|_| node.query(&ledger_transaction(&mut random)).map(drop))
+            };
+            old.query(&format!(
             "CREATE TABLE account (id int PRIMARY KEY, balance int CHECK (balance >= 0)); INSERT INTO account SELECT generate_series(0, {ACCOUNTS} - 1), 100;
              CREATE TABLE entry (account int REFERENCES account, amount int);
              CREATE TABLE pending (id serial PRIMARY KEY, account int REFERENCES account, amount int)"
         ))?;
-        write(old, 30)?;
-        cluster.settle()?.freeze_walsenders()?;
-        write(old, 100)?;
-        old.kill_all()?;
-        let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
-        write(new, 25)?;
-        let count = || Ok::<u64, anyhow::Error>(new.value("SELECT count(*) FROM entry")?.parse()?);
-        let (before, output) = (count()?, lost(cluster, old, "lost", &[], 0)?);
-        apply(new, &output)?;
-        let conflicts = fs::read_to_string(output.join("postgres/lost.sql"))?.matches("-- CONFLICT").count();
-        figures.note("repeated entries", count()? - before);
-        figures.note("conflicts", conflicts);
-        let is_balanced = format!(
+            write(old, 30)?;
+            cluster.settle()?.freeze_walsenders()?;
+            write(old, 100)?;
+            old.kill_all()?;
+            let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+            write(new, 25)?;
+            let count = || Ok::<u64, anyhow::Error>(new.value("SELECT count(*) FROM entry")?.parse()?);
+            let (before, output) = (count()?, lost(cluster, old, "lost", &[], 0)?);
+            apply(new, &output)?;
+            let conflicts =
+                fs::read_to_string(output.join("postgres/lost.sql"))?.matches("-- CONFLICT").count();
+            figures.note("repeated entries", count()? - before);
+            figures.note("conflicts", conflicts);
+            let is_balanced = format!(
             "SELECT sum(balance) + (SELECT coalesce(sum(amount), 0) FROM pending) = 100 * {ACCOUNTS}
                     AND bool_and(balance = 100 + (SELECT coalesce(sum(amount), 0) FROM entry WHERE account = a.id)) FROM account a"
         );
-        ensure!(new.value(&is_balanced)? == "t", "seed {seed}: the ledger is not balanced");
-        ensure!(count()? > before && conflicts > 0, "seed {seed}: everything or nothing was repeated");
-        Ok(())
-    });
+            ensure!(new.value(&is_balanced)? == "t", "seed {seed}: the ledger is not balanced");
+            ensure!(count()? > before && conflicts > 0, "seed {seed}: everything or nothing was repeated");
+            Ok(())
+        },
+    );
 }
 
 fn expect_rows(node: &Node, tables: &[(&str, &str)]) -> Result<()> {

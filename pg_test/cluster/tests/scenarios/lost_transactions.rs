@@ -22,6 +22,7 @@ type Fact = (String, &'static str, Option<String>);
 /// A cluster that records commit times, and has no transactions but those of the test.
 fn builder() -> Builder {
     Cluster::builder()
+        .asynchronous()
         .setting("autovacuum", "off")
         .setting("track_commit_timestamp", "on")
         .setting("max_prepared_transactions", "4")

@@ -124,7 +124,8 @@ fn no_switchover_with_an_earlier_release_destroys_the_further_slots() {
 
 #[test]
 fn a_cascaded_follower_does_not_hold_back_the_catalog() {
-    run(test_name!(), copying_logical_slots(), &lines(), |cluster, _| {
+    // Synchronous commits would keep both followers on the leader.
+    run(test_name!(), copying_logical_slots().asynchronous(), &lines(), |cluster, _| {
         make_logical(cluster)?;
         place(cluster, &["a", "b", "b"])?;
         let (leader, relay, cascaded) = (make_leader(cluster, 1)?, cluster.node(2), cluster.node(3));

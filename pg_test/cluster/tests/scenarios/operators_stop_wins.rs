@@ -13,7 +13,7 @@ use biha_cluster_tests::process::signal;
 use biha_cluster_tests::scenario::{judge, run};
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, diverge, expect_little_lost, expect_stays_down, failover_lines};
+use crate::common::{LONG_ENOUGH, diverge, expect_no_loss, expect_stays_down, failover_lines};
 use crate::rewind_interrupted::start_rewound;
 
 /// How long a node must stay down before it counts as stopped.
@@ -56,7 +56,7 @@ fn restart_of_any_node_is_a_restart() {
                 ensure!(node.postmaster().is_some_and(|now| now != pid), "no restart of node {}", node.id);
             }
         }
-        expect_little_lost(&judge(cluster, &oracle.stop()?)?)
+        expect_no_loss(&judge(cluster, &oracle.stop()?)?)
     });
 }
 

@@ -97,7 +97,7 @@ fn lost_rows_are_compared_and_repeated_as_their_owner() {
     run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
         let old = create_database(cluster)?;
         old.query("CHECKPOINT")?;
-        cluster.settle()?.freeze_walsenders()?;
+        cluster.settle()?.stop_replicating()?;
         as_tenant(old, LOST)?;
         let content = as_tenant(old, CONTENT)?;
         old.kill_all()?;
@@ -117,7 +117,7 @@ fn lost_rows_are_compared_and_repeated_as_their_owner() {
         old.start()?;
         let old = cluster.settle()?;
         old.query("CHECKPOINT")?;
-        cluster.settle()?.freeze_walsenders()?;
+        cluster.settle()?.stop_replicating()?;
         query(&old.address, DATABASE, "SET ROLE NONE; UPDATE own.total SET n = 2", LONG_ENOUGH)?;
         old.kill_all()?;
         let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;

@@ -17,7 +17,7 @@ use crate::common::{IN_PLACE, LONG_ENOUGH, expect_lost_within_lease, failover_li
 
 /// Breaks the leader's links with `cut`, until another node leads, and restores them.
 pub fn partition(name: &str, cut: impl Fn(&Cluster, u32) -> Result<()> + Sync) {
-    let builder = Cluster::builder().network(Network::Namespaces);
+    let builder = Cluster::builder().asynchronous().network(Network::Namespaces);
     run(name, builder, &failover_lines(), |cluster, figures| {
         let old = cluster.leader()?;
         let patient = cluster.nodes().iter().map(|node| node.id).collect();

@@ -28,6 +28,7 @@ use crate::manual;
 const PAGE: &str = include_str!("../../../../docs/install/patroni-migration.md");
 const STRICT: &str = "synchronous_mode: true, synchronous_mode_strict: true";
 const ACCEPT: &str = " --accept synchronous";
+const CONTINUE: &str = " --durability node,continue";
 /// How long an operator takes for a command where times are judged. Patroni's leader key expires meanwhile.
 const TYPING: Duration = Duration::from_secs(60);
 
@@ -67,10 +68,10 @@ fn consume_slots(cluster: &Cluster) -> Result<()> {
 /// In [`conversion`], the position of the command that pauses Patroni. The three dry runs precede it, and the conversions follow.
 const PAUSE: usize = 3;
 
-/// The commands of the conversion, with further options for bihactl's `init` and `add`.
+/// The commands of the conversion, with further options for `bihactl init`.
 fn conversion(options: &str) -> Vec<(u32, String)> {
     let mut commands = manual::commands(PAGE, "## Converting the cluster");
-    for (_, command) in commands.iter_mut().filter(|(_, command)| command.contains("--from-patroni")) {
+    for (_, command) in commands.iter_mut().filter(|(_, command)| command.starts_with("bihactl init")) {
         command.push_str(options);
     }
     commands
@@ -158,7 +159,7 @@ fn an_asynchronous_cluster_is_converted_and_fails_over() {
         let patronis_names = fields::names(cluster)?;
         migrate(cluster, &mut patroni, "", figures)?;
         fields::expect_all_but_the_listed(cluster, &patronis_names)?;
-        expect_standbys(cluster, "0 -1")?;
+        expect_standbys(cluster, "1 0")?;
         let oracle =
             Oracle::start(cluster, Load { hosts: vec![local(HAPROXY)], rate: Some(20), ..Load::default() })?;
         cluster.node(1).kill_all()?;
@@ -169,7 +170,7 @@ fn an_asynchronous_cluster_is_converted_and_fails_over() {
                 && next.value("SELECT count(*) > 0 FROM pg_logical_slot_peek_changes('events', NULL, 1)")?
                     == "t"
         );
-        oracle.stop()?.judge(&rows_of(next)?).expect_replicated_kept()
+        oracle.stop()?.judge(&rows_of(next)?).expect_nothing_lost()
     });
 }
 
@@ -178,9 +179,12 @@ fn a_synchronous_cluster_is_converted_and_returns_to_patroni() {
     run(test_name!(), hosts(), &fault_lines(), |cluster, figures| {
         let mut patroni = Deployment::start(cluster, STRICT)?;
         patroni.wait_check(cluster.node(2), "/sync")?;
+        let refusal = output(&mut patroni.shell(cluster, 1, &conversion("")[0].1))?;
+        ensure!(refusal.status.code() == Some(1) && both_streams(&refusal).contains(CONTINUE), "{refusal:?}");
         // The primary's Patroni learns of the synchronous standby in its next cycle.
         wait_until("the refusal", LONG_ENOUGH, || {
-            let refusal = output(&mut patroni.shell(cluster, 1, &conversion("")[0].1))?;
+            let refusal =
+                output(&mut patroni.shell(cluster, 1, &conversion(CONTINUE)[0].1.replace(ACCEPT, "")))?;
             let said = both_streams(&refusal);
             ensure!(
                 refusal.status.code() == Some(1)
@@ -190,7 +194,7 @@ fn a_synchronous_cluster_is_converted_and_returns_to_patroni() {
             );
             Ok(())
         })?;
-        migrate(cluster, &mut patroni, ACCEPT, figures)?;
+        migrate(cluster, &mut patroni, CONTINUE, figures)?;
         expect_standbys(cluster, "1 -1")?;
         make_leader(cluster, 2)?;
         make_leader(cluster, 1)?;
@@ -264,7 +268,7 @@ fn a_refused_conversion_changes_nothing_and_a_killed_conversion_is_finished() {
     run(test_name!(), hosts(), &fault_lines(), |cluster, _| {
         let mode = "synchronous_mode: quorum, synchronous_node_count: 2, synchronous_mode_strict: true";
         let mut patroni = Deployment::start(cluster, mode)?;
-        let commands = conversion(ACCEPT);
+        let commands = conversion(CONTINUE);
         let (pause, conversions) = (&commands[PAUSE].1, &commands[PAUSE + 1..PAUSE + 4]);
         let (own, copy) = (file_of(cluster.node(1)), cluster.directory.join("copy.yml"));
         fs::copy(&own, &copy)?;

@@ -164,7 +164,7 @@ fn lost_commits_are_reported_until_they_are_acknowledged() {
     scenario(test_name!(), Cluster::builder(), |operator, old, other| {
         old.query("CREATE TABLE orders (n int)")?;
         operator.cluster.settle()?;
-        old.freeze_walsenders()?;
+        old.stop_replicating()?;
         (0..7).try_for_each(|n| old.query(&format!("INSERT INTO orders VALUES ({n})")).map(drop))?;
         old.kill_all()?;
         operator.solves(Code::LossUnknown, "warning", |_| old.start())?;

@@ -25,7 +25,7 @@ const SHOWN_BY: [(&str, &str); 22] = [
     ),
     ("repair of a host for some hours", "follower_restart_disturbs_nobody"),
     ("PostgreSQL minor upgrade", "planned_changes_leave_no_commit_in_doubt"),
-    ("biha upgrade", "one_command_upgrades_a_cluster_of_0_6_0"),
+    ("biha upgrade", "one_command_upgrades_a_cluster_of_0_7_0"),
     ("PostgreSQL major upgrade", "pg_upgrade_makes_a_cluster_of_the_new_version"),
     ("change of address", "a_node_with_other_ports_is_found_again_and_can_lead"),
     ("shutdown of all hosts", "whole_cluster_stopped_and_started_in_any_order"),

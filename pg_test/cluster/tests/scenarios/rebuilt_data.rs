@@ -72,7 +72,7 @@ fn a_row_lock_in_a_copied_database_raises_no_doubt_after_a_switchover() {
         ensure!(is_frozen(first)? == "t" && is_frozen(second)? == "f", "the maps are equal");
         expect_exit(cluster, second, &["verify"], 0)?;
 
-        second.freeze_walsenders()?;
+        second.stop_replicating()?;
         ask(second, "shop", lock)?;
         second.query("CHECKPOINT")?;
         second.kill_all()?;

@@ -32,7 +32,6 @@ fn expected() -> Vec<Expected> {
         expect("ERROR:  canceling statement due to conflict with recovery", "it held replay"),
         expect("FATAL:  canceling statement due to conflict with recovery", "a login at that moment"),
         expect("FATAL:  terminating connection due to conflict with recovery", "a login at that moment"),
-        expect("WARNING:  canceling the wait for synchronous replication", "the deposed leader restarts"),
     ]);
     lines
 }
@@ -183,7 +182,7 @@ fn conflict_does_not_hold_up_an_election_nor_lose_wal() {
 /// An operator's pause of replay ends on the node that is promoted, and on no other.
 #[test]
 fn voter_stops_receiving_while_replay_is_paused() {
-    run(test_name!(), builder().sync_standbys(0), &expected(), |cluster, figures| {
+    run(test_name!(), builder().asynchronous(), &expected(), |cluster, figures| {
         let old = cluster.leader()?;
         let oracle = Oracle::start(cluster, Load::default())?;
         let marks = marks(cluster);

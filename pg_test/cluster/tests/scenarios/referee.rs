@@ -60,10 +60,6 @@ impl Kind {
             .push(expect("specified neither primary_conninfo nor restore_command", "so it is for a referee"));
         if self == Kind::WithWal {
             lines.push(expect(
-                "canceling the wait for synchronous replication",
-                "a leader without standbys steps down",
-            ));
-            lines.push(expect(
                 "unexpected EOF on standby connection",
                 "pg_receivewal is killed before a vote",
             ));
@@ -314,7 +310,7 @@ fn a_referee_with_wal_elects_the_survivor_of_a_partition() {
 /// While the referee hears the leader, a follower that does not is no reason for another leader.
 #[test]
 fn a_referee_keeps_a_cut_off_follower_from_leading() {
-    let builder = Kind::Voter.cluster().network(Network::Namespaces);
+    let builder = Kind::Voter.cluster().asynchronous().network(Network::Namespaces);
     let mut expected = failover_lines();
     expected
         .push(expect("replication slot * is active for PID", "the cut connection's walsender still waits"));

@@ -291,7 +291,7 @@ fn a_referee_keeps_what_a_missing_node_needs() {
 /// WAL that the next leader does not have is cut off, and the referee goes on from there.
 #[test]
 fn the_referees_wal_is_cut_where_it_parts_from_the_leaders() {
-    let builder = Cluster::builder().referee_with_wal().network(Network::Namespaces);
+    let builder = Cluster::builder().asynchronous().referee_with_wal().network(Network::Namespaces);
     run(test_name!(), builder, &Kind::WithWal.lines(), |cluster, _| {
         let (old, referee) = (cluster.leader()?, cluster.referee());
         // Without its vote the two others are a quorum.

@@ -16,7 +16,12 @@ use crate::common::{LONG_ENOUGH, diverge, expect_exit, fault_lines, shell};
 use crate::data_in_doubt::wait_standings;
 
 pub fn builder() -> Builder {
-    Cluster::builder().nodes(2).referee().small_segments().setting("max_prepared_transactions", "4")
+    Cluster::builder()
+        .asynchronous()
+        .nodes(2)
+        .referee()
+        .small_segments()
+        .setting("max_prepared_transactions", "4")
 }
 
 fn lines() -> Vec<Expected> {

@@ -24,7 +24,7 @@ use biha_cluster_tests::service::{Service, Start};
 use biha_cluster_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, expect_little_lost, expect_stays_down, failover_lines};
+use crate::common::{LONG_ENOUGH, expect_no_loss, expect_stays_down, failover_lines};
 
 const IN_PLACE: &str = "LOG:  restarting in place";
 
@@ -218,7 +218,7 @@ fn crash_of_a_backend_during_a_demotion() {
         leader.expect_postmaster(pid)?;
         figures.note("leader before and after", format!("{} {}", leader.id, new.id));
         oracle.wait_acks(100, LONG_ENOUGH)?;
-        expect_little_lost(&judge(cluster, &oracle.stop()?)?)
+        expect_no_loss(&judge(cluster, &oracle.stop()?)?)
     });
 }
 

@@ -89,7 +89,7 @@ fn a_restore_warns_that_it_drops_max_loss() {
 #[test]
 fn a_restore_has_the_settings_and_the_tls_of_the_lost_cluster() {
     let archive = Archive::make().expect("the archive's directory");
-    let builder = archive.that_takes_all(Cluster::builder().encrypted().small_segments());
+    let builder = archive.that_takes_all(Cluster::builder().asynchronous().encrypted().small_segments());
     run(test_name!(), builder, &fault_lines(), |cluster, _| {
         let leader = cluster.settle()?;
         leader.query("CREATE ROLE app LOGIN")?;

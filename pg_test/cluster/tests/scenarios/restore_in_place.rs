@@ -311,6 +311,7 @@ fn the_followers_take_turns_and_serve_no_discarded_rows() {
         let is_waiting =
             "SELECT count(*) > 0 FROM biha.history() WHERE cause LIKE '%it is rewound after node 2'";
         second.wait_biha_value("the second follower to wait", is_waiting, "t", LONG_ENOUGH)?;
+        leader.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
         leader.query("CREATE TABLE written_meanwhile ()")?;
         let refuses = || {
             for attempt in [earlier.query(ROWS), reader().and_then(|session| session.query(ROWS))] {

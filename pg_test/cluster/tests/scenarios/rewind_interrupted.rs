@@ -72,7 +72,7 @@ fn diverge(cluster: &Cluster) -> Result<(&Node, Oracle)> {
     execute(old, &format!("{table} FROM generate_series(1, {ROWS}) n"))?;
     cluster.wait_caught_up(LONG_ENOUGH)?;
     let oracle = Oracle::start(cluster, Load::default())?;
-    old.freeze_walsenders()?;
+    old.stop_replicating()?;
     execute(old, "UPDATE common SET n = -n")?;
     Ok((old, oracle))
 }

@@ -15,7 +15,7 @@ use biha_cluster_tests::release::Release;
 use biha_cluster_tests::run::{both_streams, output, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
 
-use crate::common::{LONG_ENOUGH, diverge, expect_little_lost, failover_lines};
+use crate::common::{LONG_ENOUGH, diverge, expect_no_loss, failover_lines};
 
 /// With the default settings the others stand for election after 2 s.
 const SEVERAL_ELECTION_TIMEOUTS: Duration = Duration::from_secs(7);
@@ -121,7 +121,7 @@ fn in_service_mode_an_operator_chooses_the_leader() {
         second.start()?;
         cluster.wait_healthy(LONG_ENOUGH)?;
         let record = oracle.stop()?;
-        expect_little_lost(&judge(cluster, &record)?)
+        expect_no_loss(&judge(cluster, &record)?)
     });
 }
 

@@ -89,7 +89,7 @@ fn names_that_could_not_be_written_are_written_again() {
         }
         let began = Instant::now();
         let answer = thread::scope(|scope| {
-            let asked = scope.spawn(|| leader.biha_value("SELECT biha.set_sync_standbys(1)"));
+            let asked = scope.spawn(|| leader.biha_value("SELECT biha.set_sync_standbys(2)"));
             leader.wait_log(mark, "could not write \"pg_biha/server.conf\"", LONG_ENOUGH)?;
             for block in &blocks {
                 fs::remove_dir(path(block))?;
@@ -99,7 +99,7 @@ fn names_that_could_not_be_written_are_written_again() {
         figures.time("settled after", began.elapsed());
         ensure!(answer == "t", "the change answered {answer}");
         let names = leader.value("SHOW synchronous_standby_names")?;
-        ensure!(names.starts_with("ANY 1 ("), "the names are {names}");
+        ensure!(names.starts_with("ANY 2 ("), "the names are {names}");
         Ok(())
     });
 }

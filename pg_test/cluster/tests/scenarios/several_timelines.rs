@@ -119,7 +119,7 @@ fn a_follower_that_was_led_astray_follows_again() {
 /// pg_rewind looks at. So biha shows pg_rewind another control file, with which no server may ever start.
 #[test]
 fn a_leader_killed_before_its_first_checkpoint_is_rewound() {
-    run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, figures| {
+    run(test_name!(), Cluster::builder().asynchronous(), &failover_lines(), |cluster, figures| {
         let first = cluster.leader()?;
         let brief = cluster.others(first.id)[0];
         stop_before_promotion(brief)?;
@@ -201,7 +201,7 @@ fn a_follower_is_promoted_before_it_has_received_a_segment_again() {
         let node = cluster.others(leader.id)[0];
         leader.query("CREATE TABLE t AS SELECT 1 AS n")?;
         cluster.wait_caught_up(LONG_ENOUGH)?;
-        leader.freeze_walsenders()?;
+        leader.stop_replicating()?;
         let end = "SELECT pg_last_wal_receive_lsn() = pg_last_wal_replay_lsn()";
         node.wait_value("all to be replayed", end, "t", LONG_ENOUGH)?;
         let (timeline, end) = (node.timeline()?, node.value("SELECT pg_last_wal_replay_lsn()")?);
@@ -227,7 +227,7 @@ fn a_follower_is_promoted_before_it_has_received_a_segment_again() {
 /// restartpoint has them only after it has replayed its WAL again.
 #[test]
 fn a_crashed_follower_replays_its_wal_before_it_is_rewound() {
-    let builder = Cluster::builder().nodes(4).setting("bgwriter_lru_maxpages", "0");
+    let builder = Cluster::builder().asynchronous().nodes(4).setting("bgwriter_lru_maxpages", "0");
     run(test_name!(), builder, &failover_lines(), |cluster, _| {
         let old = cluster.leader()?;
         let crashed = cluster.others(old.id)[0];

@@ -33,8 +33,8 @@ fn every_node_shows_the_configuration() {
             ("heartbeat_send_period", "200"),
             ("heartbeat_max_lost", "10"),
             ("no_wal_on_follower", "20000"),
-            ("sync_standbys", "0"),
-            ("sync_standbys_min", "-1"),
+            ("sync_standbys", "1"),
+            ("sync_standbys_min", "0"),
             ("service_mode", "off"),
             ("lossless", "warn"),
         ];

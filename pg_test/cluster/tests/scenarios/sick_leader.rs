@@ -19,9 +19,7 @@ use biha_cluster_tests::scenario::{Figures, judge, run};
 use biha_cluster_tests::wait::judges_times;
 use rustix::process::Signal;
 
-use crate::common::{
-    LONG_ENOUGH, expect_little_lost, failover_lines, judge_failover, step_until, wait_process,
-};
+use crate::common::{LONG_ENOUGH, expect_no_loss, failover_lines, judge_failover, step_until, wait_process};
 
 /// How many files a [`Mounted`] file system can have.
 const INODES: u32 = 1000;
@@ -72,10 +70,6 @@ fn expected() -> Vec<Expected> {
         expect("WARNING:  could not", "the sick disk"),
         expect("ERROR:  could not", "the sick disk"),
         expect("was terminated by signal 6", "a PANIC"),
-        expect(
-            "WARNING:  canceling the wait for synchronous replication",
-            "what the deposed leader had begun",
-        ),
         expect("ERROR:  replication slot*is active for PID", "a walsender hangs"),
         expect("FATAL:  terminating walreceiver due to timeout", "a walsender hangs"),
         expect("walsender*FATAL:  connection to client lost", "its follower is gone when it goes on"),
@@ -140,7 +134,7 @@ fn full_wal_disk(name: &str, fill: fn(&Path) -> Result<()>) {
         figures.time("outage", record.outage_between(fault, mended));
         let verdict = judge(cluster, &record)?;
         figures.note("lost", verdict.lost.len());
-        expect_little_lost(&verdict)
+        expect_no_loss(&verdict)
     });
 }
 

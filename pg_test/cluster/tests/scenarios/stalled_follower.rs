@@ -85,8 +85,8 @@ fn a_wal_receiver_that_hangs_is_replaced_by_a_restart() {
         expect_current(leader, follower)?;
         figures.time("repaired after", fault.elapsed());
         follower.expect_postmaster(postmaster)?;
-        let steps = "SELECT count(*) FROM biha.history() WHERE cause ~ '^(reconnects to the leader|restarts in place): no WAL'";
-        leader.wait_biha_value("both steps in the history", steps, "2", LONG_ENOUGH)
+        let steps = "SELECT count(*) FROM biha.history() WHERE cause ~ '^(reconnects to the leader: no WAL|restarts in place: the WAL receiver)'";
+        follower.wait_biha_value("both steps in the history", steps, "2", LONG_ENOUGH)
     });
 }
 
@@ -206,7 +206,8 @@ fn a_follower_leaves_an_abandoned_target_timeline_without_stalling() {
 #[test]
 fn a_restore_command_that_fails_or_hangs_prevents_no_election() {
     let expected = lines(&[expect("pg_hba.conf rejects replication connection", "the fault")]);
-    run(test_name!(), Cluster::builder(), &expected, |cluster, _| {
+    // In relaxed mode the leader would continue alone, and no follower could succeed it.
+    run(test_name!(), Cluster::builder().sync_standbys(1), &expected, |cluster, _| {
         let old = cluster.leader()?;
         let followers = cluster.others(old.id);
         for (node, ending) in followers.iter().zip(["exit 255", "sleep 600"]) {
@@ -252,7 +253,7 @@ fn a_follower_whose_pg_wal_was_emptied_is_recloned() {
 /// Only the delayed follower receives the last commit of a leader that is then lost.
 #[test]
 fn a_delayed_follower_discards_unreplayed_wal_and_keeps_its_delay() {
-    run(test_name!(), Cluster::builder().nodes(4), &lines(&[]), |cluster, figures| {
+    run(test_name!(), Cluster::builder().asynchronous().nodes(4), &lines(&[]), |cluster, figures| {
         let (old, delayed) = prepare(cluster)?;
         old.biha(&format!("SELECT biha.set_can_be_leader({}, false)", delayed.id))?;
         old.biha(&format!("SELECT biha.set_can_vote({}, false)", delayed.id))?;

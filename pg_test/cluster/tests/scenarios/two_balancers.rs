@@ -19,7 +19,7 @@ use biha_cluster_tests::scenario::{Figures, judge, run};
 use biha_cluster_tests::tools::{self, Running};
 use biha_cluster_tests::wait::{wait_for, wait_until};
 
-use crate::common::{LONG_ENOUGH, expect_little_lost};
+use crate::common::{LONG_ENOUGH, expect_no_loss};
 use crate::pooler::pooler_lines;
 
 const BALANCERS: [u32; 2] = [101, 102];
@@ -263,7 +263,7 @@ fn lose_each_part(mut setup: Setup<'_>, figures: &mut Figures) -> Result<()> {
     for (name, since, until) in outages.losses {
         figures.time(&name, record.outage_between(since, until));
     }
-    expect_little_lost(&judge(cluster, &record)?)?;
+    expect_no_loss(&judge(cluster, &record)?)?;
     let keepaliveds = setup.running.iter_mut().filter(|((_, program), _)| *program == Program::Keepalived);
     keepaliveds.map(|(_, running)| running).try_for_each(Running::end)
 }

@@ -19,7 +19,7 @@ pub const RATE: u64 = 8000;
 const ROWS: u32 = 4000;
 
 fn builder() -> Builder {
-    Cluster::builder().network(Network::Namespaces).heartbeat(100, 10)
+    Cluster::builder().asynchronous().network(Network::Namespaces).heartbeat(100, 10)
 }
 
 /// Limits the bandwidth for WAL to these nodes, in kbit/s.

@@ -174,7 +174,7 @@ fn a_failed_verification_is_an_error_until_the_reclone() {
         old.query("CHECKPOINT")?;
         cluster.settle()?;
         inject(old, "skip-cut-proof")?;
-        old.freeze_walsenders()?;
+        old.stop_replicating()?;
         old.query("UPDATE t SET n = 2")?;
         // This displaces the changed page from the buffers.
         old.query("SELECT pg_prewarm('filler') FROM generate_series(1, 12)")?;

@@ -63,55 +63,78 @@ fn mixed_cluster(name: &str, version: &str) {
                 oracle.wait_acks(50, LONG_ENOUGH)?;
             }
         }
-        // A switchover restarts the old leader, with what is installed by then.
-        cluster.install_this_release(first)?;
-        cluster.set_leader(cluster.node(first), cluster.others(first)[0].id)?;
-        cluster.wait_healthy(LONG_ENOUGH)?;
-        for node in cluster.nodes() {
-            ensure!(has_loaded_current(node)?, "node {} does not have the new release", node.id);
-        }
+        let upgraded = cluster.others(first)[0].id;
+        cluster.set_leader(cluster.node(first), upgraded)?;
         let leader = cluster.wait_healthy(LONG_ENOUGH)?;
         leader.biha("ALTER EXTENSION biha UPDATE")?;
-        leader.biha("SELECT biha.set_durability('node')")?;
-        leader.biha("SELECT biha.set_durability('async')")?;
+        expect_newer_features_refused(leader, version)?;
+        ensure!(
+            leader.biha_value(LEVEL)? == "async,wait",
+            "the level has changed before the last node's upgrade"
+        );
+        cluster.set_leader(leader, first)?;
+        cluster.wait_healthy(LONG_ENOUGH)?;
+        // A switchover restarts the old leader, with what is installed by then.
+        cluster.install_this_release(first)?;
+        cluster.set_leader(cluster.node(first), upgraded)?;
+        let leader = cluster.wait_healthy(LONG_ENOUGH)?;
+        for node in cluster.nodes() {
+            ensure!(has_loaded_current(node)?, "node {} does not have the new release", node.id);
+            node.wait_biha_value("the default level", LEVEL, "node,continue", LONG_ENOUGH)?;
+        }
+        let events =
+            "SELECT count(*) FROM biha.history() WHERE cause LIKE '%the cluster now has the default%'";
+        leader.wait_biha_value("the event", events, "1", LONG_ENOUGH)?;
         leader.biha("SELECT biha.schedule_restart('2999-01-01'), biha.cancel_scheduled('restart')")?;
         cluster.settle()?;
-        // And back: what this release has written is read by the older one.
-        let back = cluster.others(leader.id)[0].id;
-        cluster.node(back).stop(StopMode::Fast)?;
-        leader.biha("SELECT biha.set_parameter('work_mem', '5MB')")?;
-        cluster.install_older_release(back)?;
-        cluster.node(back).start()?;
-        if is_before(version, "0.4.0") {
-            for (call, state) in [
-                ("reset_parameter('work_mem')", "55000"),
-                ("schedule_switchover('2999-01-01')", "22023"),
-                ("set_encryption(true)", "22023"),
-                ("rotate('password')", "55000"),
-                ("set_max_loss('1MB')", "22023"),
-            ] {
-                expect_refused(cluster.wait_healthy(LONG_ENOUGH)?, call, state)?;
-            }
+        // Earlier releases cannot read a configuration with a level.
+        if !is_before(version, "0.4.0") {
+            go_back_and_forth(cluster, &oracle)?;
         }
-        let leader = cluster.wait_healthy(LONG_ENOUGH)?;
-        if is_before(version, "0.5.0") {
-            expect_refused(leader, "set_max_replay_lag('2s')", "22023")?;
-        }
-        cluster.set_leader(cluster.node(back), back)?;
-        ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == back, "another node leads");
-        if is_before(version, "0.4.0") {
-            expect_refused(cluster.others(back)[0], "set_durability('node')", "22023")?;
-        }
-        oracle.wait_acks(50, LONG_ENOUGH)?;
         let record = oracle.stop()?;
-        let verdict = judge(cluster, &record)?;
         figures.note("acknowledged", record.acks.len());
-        // The node has replayed the parameter with the older release, and applies it after its upgrade.
-        cluster.install_this_release(back)?;
-        cluster.set_leader(cluster.node(back), cluster.others(back)[0].id)?;
-        cluster.node(back).wait_value("the cluster parameter", "SHOW work_mem", "5MB", LONG_ENOUGH)?;
-        verdict.expect_nothing_lost()
+        judge(cluster, &record)?.expect_nothing_lost()
     });
+}
+
+const LEVEL: &str = "SELECT level || ',' || when_unavailable FROM biha.durability()";
+
+/// The leader refuses what a member of this version could not read.
+fn expect_newer_features_refused(leader: &Node, version: &str) -> Result<()> {
+    if is_before(version, "0.4.0") {
+        for (call, state) in [
+            ("set_parameter('work_mem', '5MB')", "55000"),
+            ("schedule_switchover('2999-01-01')", "22023"),
+            ("set_encryption(true)", "22023"),
+            ("rotate('password')", "55000"),
+            ("set_max_loss('1MB')", "22023"),
+            ("set_durability('node')", "22023"),
+        ] {
+            expect_refused(leader, call, state)?;
+        }
+    }
+    if is_before(version, "0.5.0") {
+        expect_refused(leader, "set_max_replay_lag('2s')", "22023")?;
+    }
+    Ok(())
+}
+
+/// What this release has written is read by the older one, which also leads with it.
+fn go_back_and_forth(cluster: &Cluster, oracle: &Oracle) -> Result<()> {
+    let leader = cluster.leader()?;
+    let back = cluster.others(leader.id)[0];
+    back.stop(StopMode::Fast)?;
+    leader.biha("SELECT biha.set_parameter('work_mem', '5MB')")?;
+    cluster.install_older_release(back.id)?;
+    back.start()?;
+    cluster.settle()?;
+    cluster.set_leader(back, back.id)?;
+    ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == back.id, "another node leads");
+    oracle.wait_acks(50, LONG_ENOUGH)?;
+    cluster.install_this_release(back.id)?;
+    cluster.set_leader(back, leader.id)?;
+    back.wait_value("the cluster parameter", "SHOW work_mem", "5MB", LONG_ENOUGH)?;
+    back.wait_biha_value("the level", LEVEL, "node,continue", LONG_ENOUGH)
 }
 
 #[test]
@@ -142,6 +165,11 @@ fn nodes_of_0_5_0_and_new_ones_run_in_one_cluster() {
 #[test]
 fn nodes_of_0_6_0_and_new_ones_run_in_one_cluster() {
     mixed_cluster(test_name!(), "0.6.0");
+}
+
+#[test]
+fn nodes_of_0_7_0_and_new_ones_run_in_one_cluster() {
+    mixed_cluster(test_name!(), "0.7.0");
 }
 
 /// A leader of 0.4.0 cannot answer a verification. The rewound node says so, and serves readers meanwhile.
@@ -226,6 +254,11 @@ fn one_command_upgrades_a_cluster_of_0_5_0() {
 #[test]
 fn one_command_upgrades_a_cluster_of_0_6_0() {
     upgrade_with_one_command(test_name!(), "0.6.0");
+}
+
+#[test]
+fn one_command_upgrades_a_cluster_of_0_7_0() {
+    upgrade_with_one_command(test_name!(), "0.7.0");
 }
 
 /// `bihactl` restarts all nodes with one command: first while the SQL objects are still those of the older

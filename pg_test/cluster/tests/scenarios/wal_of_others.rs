@@ -70,7 +70,7 @@ fn a_member_that_dies_while_its_wal_is_fetched_is_not_waited_for() {
     let mut lines = failover_lines();
     lines.push(expect("could not fetch the WAL", "the fault"));
     lines.push(expect("WARNING:  this server cannot start new sessions", "its postmaster is stopped"));
-    run(test_name!(), Cluster::builder().nodes(5), &lines, |cluster, figures| {
+    run(test_name!(), Cluster::builder().asynchronous().nodes(5), &lines, |cluster, figures| {
         let old = cluster.leader()?;
         let fullest = cluster.others(old.id)[3];
         old.biha_value(&format!("SELECT biha.set_can_be_leader({}, false)", fullest.id))?;

@@ -30,6 +30,7 @@ pub const EVICT: &str = "SELECT pg_prewarm('filler') FROM generate_series(1, 12)
 /// Pages are written only when the scenario causes it. The long election timeout gives a starting node time to hear the leader.
 pub fn builder() -> Builder {
     Cluster::builder()
+        .asynchronous()
         .heartbeat(200, 50)
         .setting("shared_buffers", "4MB")
         .setting("bgwriter_lru_maxpages", "0")
@@ -57,6 +58,7 @@ pub fn checkpointed_leader(cluster: &Cluster) -> Result<(&Node, Session)> {
 
 /// Replicates all WAL so far, and none that follows.
 pub fn stop_replication(cluster: &Cluster, leader: &Node) -> Result<()> {
+    leader.choose_asynchronous()?;
     // This commit also flushes the WAL of open transactions.
     leader.query("SELECT pg_logical_emit_message(true, 'test', '')")?;
     cluster.wait_caught_up(LONG_ENOUGH)?;
@@ -362,6 +364,7 @@ fn crashes_under_load_leave_the_leaders_data() {
     let crashes: u32 = std::env::var("CRASHES").map_or(4, |text| text.parse().expect("CRASHES is a number"));
     // The buffers hold most of the data, so some crashes come after a write of a diverged page.
     let builder = Cluster::builder()
+        .asynchronous()
         .setting("shared_buffers", "12MB")
         .setting("autovacuum_naptime", "1")
         .setting("wal_keep_size", "256MB");

@@ -8,7 +8,7 @@ use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::verdict::Verdict;
 
-use crate::common::{LONG_ENOUGH, expect_little_lost, failover_lines};
+use crate::common::{LONG_ENOUGH, expect_no_loss, failover_lines};
 
 /// Stops all nodes in one order under load, and starts them in another.
 fn cycle(
@@ -49,7 +49,7 @@ fn whole_cluster_killed_and_started_in_any_order() {
         cycle(cluster, Node::kill_all, [second, third, first], [first, second, third])?
             .expect_nothing_lost()?;
         // Here the others may have elected a leader before they are killed, too.
-        expect_little_lost(&cycle(cluster, Node::kill_all, [0, 1, 2], [2, 1, 0])?)?;
-        expect_little_lost(&cycle(cluster, Node::kill_all, [1, 0, 2], [1, 2, 0])?)
+        expect_no_loss(&cycle(cluster, Node::kill_all, [0, 1, 2], [2, 1, 0])?)?;
+        expect_no_loss(&cycle(cluster, Node::kill_all, [1, 0, 2], [1, 2, 0])?)
     });
 }

@@ -13,7 +13,7 @@ use biha_cluster_tests::scenario::{Figures, judge, run};
 use biha_cluster_tests::wait::wait_until;
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, expect_little_lost, failover_lines};
+use crate::common::{LONG_ENOUGH, expect_no_loss, failover_lines};
 
 const CONTROLLER: &str = "biha controller";
 const AGENT: &str = "biha agent";
@@ -48,7 +48,7 @@ fn under_load(name: &str, body: impl FnOnce(&Cluster, &Oracle, &mut Figures) -> 
         figures.time("longest outage", record.outage(from));
         let verdict = judge(cluster, &record)?;
         figures.note("lost", verdict.lost.len());
-        expect_little_lost(&verdict)
+        expect_no_loss(&verdict)
     });
 }
 

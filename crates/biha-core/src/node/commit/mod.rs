@@ -3,7 +3,10 @@
 pub(super) mod absent_voters;
 pub(super) mod admission;
 pub(super) mod barrier;
+mod default_level;
 pub(super) mod relax;
 pub(super) mod rule;
+pub(super) mod standbys;
 pub(super) mod sync;
 pub(super) mod transition;
+mod vote_transfer;

@@ -6,9 +6,9 @@
 //! data nodes and a referee, a missing standby also loses its vote: it becomes a joining member. The number is in
 //! force only when a quorum knows that, so nobody who lacks a commit can be elected.
 
-use crate::config::{ClusterConfig, Mode};
+use crate::NodeId;
+use crate::config::ClusterConfig;
 use crate::event::EventKind;
-use crate::{NodeId, Position, WhenUnavailable};
 
 use super::admission::{Admission, Purpose, too_few_standbys};
 use super::barrier::{FlushBarrier, InheritedWal};
@@ -29,9 +29,12 @@ impl Node {
         {
             return;
         }
-        let missing: Vec<NodeId> = self.config.wal_voters().filter(|id| self.is_missing(*id)).collect();
+        let mut missing = self.failed_standbys(&self.config);
+        // If one of them must lose its vote, that is not the one which is catching up.
+        missing.sort_by_key(|id| leader.ack(*id).is_some_and(|ack| ack.streaming));
         let left = self.config.max_sync_standbys().saturating_sub(missing.len());
-        let back = self.config.wal_voters().filter(|id| self.is_caught_up(*id)).count().min(full);
+        let is_back = |id: &NodeId| self.is_caught_up(*id) && self.can_confirm(*id);
+        let back = self.config.wal_voters().filter(is_back).count().min(full);
         if left < count && min.is_some_and(|min| left >= min) {
             self.relax(left, &missing);
         } else if back > count {
@@ -40,24 +43,6 @@ impl Node {
             self.record_event(EventKind::Config, &config.settings.commits_wait_for(), Vec::new());
             self.start_change(None, config);
         }
-    }
-
-    /// In relaxed mode: has this standby made no progress for an election timeout? An open connection proves nothing, because a link
-    /// may drop only large packets, or the receiver may hang.
-    pub(in crate::node) fn is_missing(&self, id: NodeId) -> bool {
-        let Role::Leader(leader) = &self.role else { return false };
-        self.config.settings.when_unavailable() == WhenUnavailable::Continue
-            && id != self.hard.node
-            && self.now >= leader.last_streamed(id) + self.election_timeout()
-    }
-
-    /// Does the position that a standby reports show new WAL, or all WAL? A referee reports only complete records, and only once a
-    /// second, so its position cannot show that.
-    pub(in crate::node) fn makes_progress(&self, id: NodeId, reported: Option<Position>) -> bool {
-        let lsn = |position: Option<Position>| position.map(|position| position.lsn);
-        lsn(reported) > lsn(self.peers.get(&id).and_then(|peer| peer.position))
-            || lsn(reported) >= lsn(self.position())
-            || self.config.members.get(&id).is_some_and(|member| member.mode != Mode::Regular)
     }
 
     /// Lets commits wait for `count` standbys only, if no acknowledged commit can be lost by it.
@@ -111,19 +96,6 @@ impl Node {
             && check_counts(&self.config, new).is_ok()
     }
 
-    /// Do as many voters stream as commits wait for in this configuration?
-    pub(in crate::node) fn has_enough_standbys(&self, config: &ClusterConfig) -> bool {
-        config.wal_voters().filter(|id| self.streams(*id)).count() >= config.settings.sync_standbys as usize
-    }
-
-    /// Does this member stream, as far as is known?
-    fn streams(&self, id: NodeId) -> bool {
-        let (now, timeout) = (self.now, self.election_timeout());
-        matches!(&self.role, Role::Leader(leader)
-            if leader.ack(id).is_some_and(|ack| ack.streaming && now < ack.heard_at + timeout))
-            && !self.is_missing(id)
-    }
-
     /// Raises the number of standbys in a configuration that admits a member, if a quorum could otherwise lack commits.
     /// Returns whether it did: then those that were acknowledged without the member must reach it first.
     pub(in crate::node) fn guard_admission(&self, config: &mut ClusterConfig) -> bool {
@@ -143,6 +115,10 @@ impl Node {
 
     /// Lets commits wait for this member, which becomes a voter once it has all earlier ones.
     pub(in crate::node) fn begin_admission(&mut self, member: NodeId, next: ClusterConfig, cause: String) {
+        // Commits would wait for standbys that are still catching up.
+        if !self.has_enough_standbys(&next) {
+            return;
+        }
         let cause = format!("{cause}, and {}", next.settings.commits_wait_for());
         let Role::Leader(leader) = &mut self.role else { return };
         if leader.admission.is_none() && leader.change.is_none() {
@@ -168,7 +144,7 @@ impl Node {
         let Role::Leader(leader) = &self.role else { return };
         let Some(admission) = &leader.admission else { return };
         let wanted = match admission.purpose {
-            Purpose::Vote(member) => self.streams(member),
+            Purpose::Vote(member) => self.is_ready_for_vote(member),
             Purpose::Relax => !self.has_enough_standbys(&self.config),
             Purpose::Transition { deadline, .. } => self.now < deadline,
         };

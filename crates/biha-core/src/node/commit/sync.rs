@@ -88,6 +88,7 @@ impl Node {
     pub(in crate::node) fn sync_rule(&self) -> SyncRule {
         let Role::Leader(leader) = &self.role else { return self.rule_without_leadership() };
         let mut rule = Self::rule_of_leader(&self.config, leader);
+        rule.members.retain(|id| !self.is_useless_referee(*id));
         if let Some(former) = leader.former_count.filter(|_| rule.standbys > 0) {
             rule.standbys = rule.standbys.max(former.standbys);
         }
@@ -151,16 +152,15 @@ impl Node {
     pub(in crate::node) fn change_is_flushed(&mut self) -> bool {
         let (synced, hint) = (self.server.sync_flushed, self.end_of_former_rule());
         let guarded = self.config.enforces_sync_commit();
-        let (members, settings) = (&self.config.members, &self.config.settings);
+        let config = &self.config;
         let Role::Leader(leader) = &mut self.role else { return false };
-        let fewer = leader.awaits_fewer_than(settings.sync_standbys);
+        let fewer = leader.awaits_fewer_than(config.settings.sync_standbys);
         let Some(change) = &mut leader.change else { return false };
-        let same = |old: &ClusterConfig| old.members == *members && old.settings == *settings;
         if !guarded {
             return true;
         }
-        if change.old.iter().all(same) {
-            // A new leader publishes its configuration again. Its server may still have the standbys of an older one.
+        if change.old.iter().all(|old| old.protects_commits_as(config)) {
+            // This includes the first change of a new leader, whose server may still have the standbys of an older configuration.
             return !self.server.counts_former_standbys;
         }
         change.barrier.advance(hint);

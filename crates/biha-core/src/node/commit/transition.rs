@@ -34,7 +34,7 @@ impl Node {
         let may_lose = is_guarded && self.unsettled_may_lose(&next, ClusterConfig::quorums_limit_loss);
         let (has_standbys, deadline) = (self.has_enough_standbys(&next), self.now + CHANGE_TIMEOUT);
         let changes_quorums =
-            is_guarded && self.config.enforces_sync_commit() && !next.has_same_quorums(&self.config);
+            is_guarded && self.config.enforces_sync_commit() && !next.quorums_include_those_of(&self.config);
         let Role::Leader(leader) = &mut self.role else { return Err(CommandError::NoLeader) };
         // Inherited WAL was acknowledged under configurations that only the former leader may have known.
         if changes_quorums && leader.inherited_wal != InheritedWal::Safe {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::command::{CommandError, CommandResult, RequestId};
-use crate::config::Mode;
+use crate::config::{Member, Mode};
 use crate::message::Refusal;
 use crate::{Millis, NodeId};
 
@@ -180,7 +180,12 @@ impl Node {
             return not(wal.awaited(), hint);
         }
         if let Some(id) = who(|refusal| matches!(refusal, Refusal::PositionBehind)) {
-            let hint = format!("Nothing is lost if that node leads: SELECT biha.set_leader({id}).");
+            let hint = match self.config.members.get(&id).is_some_and(Member::is_electable) {
+                true => format!("Nothing is lost if that node leads: SELECT biha.set_leader({id})."),
+                false => {
+                    format!("That node cannot lead, so node {me} fetches its WAL. Try again in a moment.")
+                }
+            };
             return not(format!("node {id} has WAL that node {me} lacks"), hint);
         }
         if let Some(id) = who(|refusal| matches!(refusal, Refusal::LeaderAlive(_))) {

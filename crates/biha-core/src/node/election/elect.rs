@@ -631,6 +631,7 @@ impl Node {
         if let Role::Candidate(candidate) = &mut self.role {
             candidate.cause = cause;
         }
+        self.transfer_vote_as_candidate();
         self.start_pre_vote();
     }
 }

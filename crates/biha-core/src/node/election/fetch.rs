@@ -18,6 +18,8 @@ pub(in crate::node) struct WalFetch {
     begun: Option<(Millis, Position)>,
     /// The last attempt brought no WAL. The next one is not made before this moment. Otherwise 0.
     not_before: Millis,
+    /// The holder from which that attempt was to fetch.
+    failed_source: Option<(NodeId, Position)>,
 }
 
 impl WalFetch {
@@ -31,6 +33,11 @@ impl WalFetch {
     /// Did the last attempt bring no WAL?
     pub(super) fn has_failed(&self) -> bool {
         self.not_before > 0
+    }
+
+    /// If the last attempt brought no WAL: the voter, and where its WAL ends.
+    pub(super) fn failed_source(&self) -> Option<(NodeId, Position)> {
+        self.failed_source
     }
 
     /// If WAL was being fetched: since when, and where this node's WAL ended before.
@@ -132,6 +139,7 @@ impl Node {
         let before = candidate.finish_fetch(now);
         if let Some(before) = before {
             candidate.fetch.not_before = if position <= before { now + timeout } else { 0 };
+            candidate.fetch.failed_source = candidate.fetch.holder.filter(|_| position <= before);
             if position > before {
                 candidate.wal_wait.note_progress(now);
             }

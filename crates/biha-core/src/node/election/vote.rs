@@ -62,11 +62,25 @@ impl Node {
         if self.stores_wal() {
             match position {
                 None => return Some(Refusal::NotReady),
-                Some(own) if request.position < own => return Some(Refusal::PositionBehind),
+                Some(own) if request.position < own && !self.gives_up_wal_for(request) => {
+                    return Some(Refusal::PositionBehind);
+                }
                 Some(_) => {}
             }
         }
         None
+    }
+
+    /// Whether this referee votes although it has more WAL than the candidate. It does if an operator has accepted a loss, and the candidate
+    /// could not apply that WAL. Otherwise nobody could be elected.
+    fn gives_up_wal_for(&self, request: &VoteRequest) -> bool {
+        if !request.accepts_loss || !self.is_referee(self.hard.node) {
+            return false;
+        }
+        let next = self.hard.timelines.range(request.position.timeline.saturating_add(1)..).next();
+        let has_diverged = next.is_some_and(|(_, entry)| entry.fork < request.position.lsn);
+        has_diverged
+            || self.may_be_discarded(Some(request.position)) && !self.may_be_discarded(self.position())
     }
 
     /// Whether this voter can still vote in its current term: it has not voted, and no timeline has the term's number.

@@ -4,6 +4,7 @@
 //! - the last leader, if that was stopped on purpose with WAL that the candidate lacks (`planned_stop.rs`), or if it acknowledged
 //!   commits without the candidate's site, or led a whole term with referees alone. Only that leader's answer or an operator ends this
 //!   wait;
+//! - the last leader, if its server has restarted and answers, until it knows where its WAL ends;
 //! - a member that reports more WAL. That member stands itself or its WAL is fetched, for as long as there is progress;
 //! - the answers of the other connected members, for a short time.
 //!
@@ -183,7 +184,44 @@ impl Node {
             Some(MissingWal { node, ..wal })
         });
         let behind = last.map(|node| MissingWal { node, bytes: None, cause: MissingCause::SiteBehind });
-        lost_copy.or(planned).or(behind).or(self.missed_term().filter(|wal| is_awaited(&wal.node)))
+        let missed_term = self.missed_term().filter(|wal| is_awaited(&wal.node));
+        let restarting = self.wal_of_restarting_leader().filter(|wal| is_awaited(&wal.node));
+        lost_copy.or(planned).or(behind).or(missed_term).or(restarting)
+    }
+
+    /// The WAL of a last leader whose postmaster still runs, as after the crash of one backend. PostgreSQL alone would recover that WAL.
+    /// Once the node has a position that can be fetched, it is awaited like any other member.
+    fn wal_of_restarting_leader(&self) -> Option<MissingWal> {
+        let known = self.known_leader.as_ref().filter(|_| !self.config.quorums_are_lossless())?;
+        let has_restarted = self.hard.peer_memories.get(&known.id)?.incarnation > known.incarnation;
+        let answers = self.now < self.peers.get(&known.id)?.heard_at? + self.election_timeout();
+        let is_recovering = match self.candidate()?.wal_wait.reports.get(&known.id) {
+            Some(report) => {
+                report.position.is_none()
+                    || matches!(report.refusal, Some(Refusal::NotReady | Refusal::InProduction))
+            }
+            None => true,
+        };
+        let wal = MissingWal::between(
+            known.id,
+            self.position(),
+            known.heartbeat.position,
+            MissingCause::Restarting,
+        );
+        (has_restarted && answers && is_recovering).then_some(wal)
+    }
+
+    /// The WAL of the last leader that a referee has, if this candidate has failed to fetch it. That referee does not vote for this node.
+    fn wal_only_on_referee(&self) -> Option<MissingWal> {
+        let (_, end) = self.candidate()?.fetch.failed_source().filter(|(id, _)| self.is_referee(*id))?;
+        let (leader, own) = (self.config.version.leader, self.position()?);
+        let is_missed = end.timeline > own.timeline && leader != self.hard.node && !self.accepts_loss();
+        is_missed.then(|| MissingWal::between(leader, Some(own), Some(end), MissingCause::MissedTerm))
+    }
+
+    /// Is this member a referee, with or without WAL?
+    pub(in crate::node) fn is_referee(&self, id: NodeId) -> bool {
+        self.config.members.get(&id).is_some_and(|member| member.mode != Mode::Regular)
     }
 
     /// The WAL of a term of which this node has nothing. If the leader needed no other node with data for its quorum, such a term can have
@@ -191,10 +229,8 @@ impl Node {
     fn missed_term(&self) -> Option<MissingWal> {
         let (config, own) = (&self.config, self.position()?);
         let leader = config.version.leader;
-        let is_referee =
-            |id: &NodeId| config.members.get(id).is_some_and(|member| member.mode != Mode::Regular);
-        let led_alone = config.voters().any(|id| is_referee(&id))
-            && config.is_quorum(|id| *id == leader || is_referee(id))
+        let led_alone = config.voters().any(|id| self.is_referee(id))
+            && config.is_quorum(|id| *id == leader || self.is_referee(*id))
             && !config.quorums_limit_loss();
         // A leader that has failed before its promotion has reported WAL of an earlier timeline.
         let end = self
@@ -232,7 +268,9 @@ impl Node {
     pub(in crate::node) fn awaited_wal(&self) -> Option<MissingWal> {
         match &self.role {
             Role::Leader(_) => None,
-            Role::Candidate(candidate) => self.wal_of_last_leader().or(candidate.wal_wait.awaited),
+            Role::Candidate(candidate) => {
+                self.wal_of_last_leader().or(candidate.wal_wait.awaited).or(self.wal_only_on_referee())
+            }
             Role::Follower(_) if self.heard_leader().is_some() || !self.stores_wal() => None,
             Role::Follower(_) => self.wal_of_last_leader(),
         }

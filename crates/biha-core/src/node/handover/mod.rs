@@ -326,10 +326,11 @@ impl Node {
     fn may_seal(&self, target: NodeId) -> bool {
         let runs =
             |id| self.hears(id) && self.peers.get(&id).is_some_and(|peer| peer.state != NodeState::NodeError);
+        let remaining = self.config.contributions(Some(target), |id| id != self.hard.node && runs(id));
         self.disk_sick_since.is_none()
             && self.leader_failure().is_none()
             && self.config.members.keys().all(|id| !self.hears(*id) || self.revision_of(*id) >= SEAL_REVISION)
-            && self.config.pause_without(self.hard.node, target, runs).is_none()
+            && self.config.write_needs().unmet_by(&remaining).is_none()
     }
 
     /// Of the other members that can lead and satisfy the condition, the one with the most WAL, and among equals one at this site. A verified

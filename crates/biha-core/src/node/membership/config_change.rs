@@ -25,6 +25,8 @@ pub(in crate::node) struct ConfigChange {
     /// Commits may have been acknowledged under each of them.
     pub old: Vec<ClusterConfig>,
     pub origin: Option<Origin>,
+    /// The user's change does not concern commits, so its answer need not wait for standbys.
+    answers_on_quorum: bool,
     deadline: Millis,
     pub barrier: FlushBarrier,
     /// The configuration that follows as soon as this one is settled.
@@ -67,6 +69,7 @@ impl Node {
     pub(in crate::node) fn start_change(&mut self, origin: Option<Origin>, mut config: ClusterConfig) {
         config.version = self.next_version();
         config.stale_quorums |= self.config.disjoint_quorums();
+        config.settings.vote_transfer_in = self.may_transfer_vote_in(&config).then_some(config.version);
         self.note_raised_sync_sites(&mut config);
         // If the new version allows two leaders, a quorum must know beforehand that it may come. Otherwise a
         // later leader could believe that no member uses it.
@@ -84,6 +87,7 @@ impl Node {
         let deadline = self.now + CHANGE_TIMEOUT;
         let promise = config.settings.election_timeout();
         let smaller = promise < old.settings.election_timeout();
+        let answers_on_quorum = origin.is_some() && next.is_none() && old.protects_commits_as(&config);
         let (mut former, mut waiting) = (None, None);
         if let Role::Leader(leader) = &mut self.role {
             if smaller {
@@ -104,6 +108,7 @@ impl Node {
                 version: config.version,
                 old: unsettled,
                 origin,
+                answers_on_quorum,
                 deadline,
                 barrier: FlushBarrier::New,
                 next,
@@ -146,10 +151,19 @@ impl Node {
         let has = |id: &NodeId| self.has_version(*id, change.version);
         let known =
             self.config.is_quorum(has) && change.old_quorums(&self.config).all(|old| old.is_quorum(has));
-        if !known || !self.change_is_flushed() {
+        if !known {
             return;
         }
+        let is_flushed = self.change_is_flushed();
         let Role::Leader(leader) = &mut self.role else { return };
+        if !is_flushed {
+            let change =
+                leader.change.as_mut().filter(|change| change.answers_on_quorum && change.is_on_quorum());
+            if let Some(origin) = change.and_then(|change| change.origin.take()) {
+                self.answer_request(origin, Ok(()));
+            }
+            return;
+        }
         let Some(change) = leader.change.take() else { return };
         if let Some(next) = change.next {
             self.start_change(change.origin, *next);

@@ -65,7 +65,7 @@ impl Node {
             _ => None,
         };
         let settled = leader.is_none_or(|leader| leader.inherited_wal == InheritedWal::Safe);
-        if self.config.enforces_sync_commit() && !settled && !new.has_same_quorums(&self.config) {
+        if self.config.enforces_sync_commit() && !settled && !new.quorums_include_those_of(&self.config) {
             return Err(invalid(
                 "too few standbys have the WAL that this leader inherited: after this change, an elected leader could lack it",
                 "Wait until the leader accepts writes. If its standbys are permanently lost, lower biha.set_sync_standbys first.",
@@ -229,7 +229,7 @@ pub(in crate::node) fn check_max_loss(settings: &Settings, change: &Setting) -> 
         || settings.strict_sync_standbys() > 0
         || settings.sync_sites > 0;
     let name = match change {
-        Setting::MaxLoss(Some(_), _) if is_synchronous => {
+        Setting::MaxLoss(Some(_), _) if is_synchronous && !settings.has_default_level() => {
             return Err(invalid(
                 "max_loss cannot be set while replication is synchronous",
                 "To let a failover lose commits, call biha.set_durability('async') first.",

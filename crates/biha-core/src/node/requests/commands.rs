@@ -14,8 +14,6 @@ use crate::node::membership::config_checks::{
 };
 use crate::node::{Node, Role, invalid};
 
-/// A joining node becomes a voter once its WAL ends at most this many bytes before the leader's.
-pub(in crate::node) const CAUGHT_UP: u64 = 16 * 1024 * 1024;
 /// The most members that a cluster can have.
 pub const MAX_MEMBERS: usize = 64;
 
@@ -150,9 +148,8 @@ impl Node {
             Err(error) => self.answer_request(origin, Err(error)),
             Ok(config) if config == self.config => self.answer_request(origin, Ok(())),
             Ok(config) => {
-                if let Err(error) =
-                    self.check_quorum(&config).and_then(|()| self.propose(Some(origin), config, None))
-                {
+                let checked = self.check_quorum(&config).and_then(|()| self.check_commits_continue(&config));
+                if let Err(error) = checked.and_then(|()| self.propose(Some(origin), config, None)) {
                     self.answer_request(origin, Err(error));
                 }
             }
@@ -349,14 +346,9 @@ impl Node {
         }
     }
 
-    /// Does this member stream, and have nearly all of the leader's WAL?
-    pub(in crate::node) fn is_caught_up(&self, id: NodeId) -> bool {
-        let Role::Leader(leader) = &self.role else { return false };
-        let near = match (self.position(), self.peers.get(&id).and_then(|p| p.position)) {
-            (Some(own), Some(its)) => own.timeline == its.timeline && its.lsn.0 + CAUGHT_UP >= own.lsn.0,
-            _ => false,
-        };
-        near && leader.ack(id).is_some_and(|a| a.streaming) && !self.is_missing(id)
+    /// Is this joining member still fit for the vote that it is about to get?
+    pub(in crate::node) fn is_ready_for_vote(&self, id: NodeId) -> bool {
+        self.streams(id) || self.config.members.get(&id).is_some_and(|member| member.mode == Mode::Referee)
     }
 
     /// Makes a joining member a voter once it has caught up.
@@ -365,8 +357,9 @@ impl Node {
             return;
         }
         let Role::Leader(leader) = &self.role else { return };
-        // A leader that let go of this member's vote may need it to accept writes again.
-        let may_admit = leader.is_open() || self.config.settings.is_relaxed();
+        // A leader that lacks synchronous standbys may need this member to accept writes.
+        let may_admit =
+            leader.is_open() || self.config.settings.is_relaxed() || self.config.enforces_sync_commit();
         if self.is_changing_or_handing_over() || !may_admit {
             return;
         }

@@ -13,7 +13,7 @@ use crate::config::Mode;
 use crate::message::NodeState;
 use crate::{ClusterConfig, Lsn, Millis, NodeId, Position};
 
-use crate::node::requests::commands::CAUGHT_UP;
+use crate::node::commit::standbys::CAUGHT_UP;
 use crate::node::{MemberView, Node};
 
 /// The members that lack some of the leader's WAL: where their own ends, and since when it does.

@@ -208,7 +208,8 @@ fn check_writes_continue(view: &ClusterView, followers: &[&NodeView]) -> Result<
         minnodes: count(view.minnodes),
         sync_standbys: count(view.sync_standbys),
         sync_sites: view.sync_sites_now as usize,
-    };
+    }
+    .relaxed(view.sync_standbys_min);
     let mut warnings = Vec::new();
     for node in followers {
         let others = view.nodes.iter().filter(|other| other.online && other.id != node.id);
@@ -487,7 +488,14 @@ mod tests {
 
     fn view(nodes: i32) -> ClusterView {
         let nodes = (1..=nodes).map(|id| node(id, if id == 1 { "LEADER_RW" } else { "FOLLOWER" })).collect();
-        ClusterView { leader: Some(1), nodes, nquorum: 2, minnodes: 2, ..ClusterView::default() }
+        ClusterView {
+            leader: Some(1),
+            nodes,
+            nquorum: 2,
+            minnodes: 2,
+            sync_standbys_min: -1,
+            ..ClusterView::default()
+        }
     }
 
     fn ids(view: &ClusterView, id: Option<u32>) -> Result<Vec<i32>> {
@@ -551,6 +559,7 @@ mod tests {
         assert!(pause(&three).expect("two votes").contains("node 2"));
         let strict = ClusterView { sync_standbys: 2, ..view(3) };
         assert!(pause(&strict).expect("commits wait").contains("sync_standbys is 2"));
+        assert_eq!(pause(&ClusterView { sync_standbys_min: 0, ..strict }), None);
         let many = ClusterView { minnodes: 3, ..view(3) };
         assert!(pause(&many).expect("too few").contains("minnodes is 3"));
     }

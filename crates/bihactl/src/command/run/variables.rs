@@ -11,7 +11,7 @@ const VARIABLES: [(&str, &str); 20] = [
     ),
     ("BIHA_NODE_ID", "ID of this node [default: determined by the host name]"),
     ("BIHA_SITE", "Site of a new node"),
-    ("BIHA_DURABILITY", "Durability level of a new cluster: async, node or site [default: async]"),
+    ("BIHA_DURABILITY", "Durability level of a new cluster, as for --durability [default: node,continue]"),
     ("BIHA_ENCRYPTION", "Whether a new cluster encrypts replication and copies: on or off [default: on]"),
     ("BIHA_FROM_BACKUP", "Command that restores a backup into %d, from which a new cluster is created"),
     ("BIHA_INITDB_DIR", "Scripts that fill a new cluster [default: /docker-entrypoint-initdb.d]"),

@@ -20,7 +20,7 @@ pub const USAGE: &str = "bihactl add [OPTIONS] --pgdata <DIR> --host <HOST> --bi
 ///
 /// With "--mode referee", nothing is copied. A referee (witness) is a small separate server that votes, so that a
 /// cluster with two data nodes survives the loss of either. Run it on a third host, which can be very small. With
-/// "--mode referee_with_wal" it also receives WAL: with sync_standbys = 1, the loss of either data node then loses no
+/// "--mode referee_with_wal" it also receives WAL: the loss of either data node then loses no
 /// commit, and writes continue.
 ///
 /// Nodes are added one at a time: a second "bihactl add" waits until the first node is a full member. The new node

@@ -106,9 +106,9 @@ impl Session<'_> {
             ui::result(&text);
             if self.journal.is_sole_survivor {
                 ui::warn(
-                    "this node is now the only member; with a durability level, COMMITS WAIT until it has a follower",
+                    "this node is now the only member; with a durability level without \"continue\", COMMITS WAIT until it has a follower",
                     &format!(
-                        "Add the other nodes again, or run: SELECT biha.set_durability('async'). Then run: {}",
+                        "Add the other nodes again, or run: SELECT biha.set_durability('node', 'continue'). Then run: {}",
                         bihactl("acknowledge")
                     ),
                 );

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use biha_core::{CLUSTER_SETTINGS, Restore, Setting, WhenUnavailable};
-use biha_core::{ClusterConfig, Level, Member, Mode, NodeId, Schedule, Settings};
+use biha_core::{ClusterConfig, Level, LevelOrigin, Member, Mode, NodeId, Schedule, Settings};
 
 use crate::hint::{Placeholder, bihactl};
 use crate::sql::mode_name;
@@ -18,6 +18,17 @@ pub fn restored(former: &Settings) -> Settings {
         }
     }
     settings
+}
+
+/// Whether the first node gets the lost cluster's level instead of the default. Other choices of what commits wait for replace the default
+/// once the other nodes exist.
+pub fn keeps_level(former: &Settings) -> bool {
+    match former.durability.level {
+        Level::Async => {
+            former.level_origin == LevelOrigin::Operator && synchronous_changes(former).is_empty()
+        }
+        Level::Node | Level::Site => !former.has_default_level(),
+    }
 }
 
 /// The changes that restore the remaining synchronous settings.
@@ -136,6 +147,20 @@ mod tests {
     }
 
     #[test]
+    fn only_a_chosen_level_replaces_the_default() {
+        let mut former = Settings::default();
+        assert!(!keeps_level(&former), "the default of version 0.7.0");
+        former.apply_default_level();
+        assert!(!keeps_level(&former));
+        former.set(Setting::SyncStandbys(1));
+        assert!(!keeps_level(&former), "the default protects commits until the statement is run");
+        for level in [Level::Async, Level::Node] {
+            former.choose_durability(level, WhenUnavailable::Continue);
+            assert!(keeps_level(&former), "{level:?}");
+        }
+    }
+
+    #[test]
     fn a_level_without_lossless_needs_a_statement() {
         let mut former = Settings::default();
         former.choose_durability(Level::Node, WhenUnavailable::Wait);
@@ -153,7 +178,8 @@ mod tests {
             lossless: Lossless::Require,
             ..Settings::default()
         };
-        assert_eq!(restored(&lowered), Settings::default());
+        let asynchronous = Settings { level_origin: LevelOrigin::Operator, ..Settings::default() };
+        assert_eq!(restored(&lowered), asynchronous);
         assert_eq!(
             statements(&cluster(lowered.clone()), true),
             [
@@ -165,7 +191,7 @@ mod tests {
         assert_eq!(statements(&cluster(lowered), false), [""; 0]);
         let mut bounded = Settings { voting_site: "north".into(), ..Settings::default() };
         bounded.choose_max_loss(Some(MaxLoss::Time(2000)), WhenUnavailable::Continue);
-        assert_eq!(restored(&bounded), Settings::default());
+        assert_eq!(restored(&bounded), asynchronous);
         assert_eq!(
             statements(&cluster(bounded), true),
             ["SELECT biha.set_voting_site('north');", "SELECT biha.set_max_loss('2s', 'continue');"]

@@ -13,10 +13,10 @@ use crate::sql::{READING, parameters, superuser_session};
 use crate::steps::{self, Addition, Work};
 use crate::{files, interrupt, report, ui};
 
-/// The steps, which do nothing on any other server. `is_synchronous` tells whether the conversion sets a durability.
-pub fn additions(node: &NodeOptions, is_synchronous: bool) -> Vec<Addition> {
+/// The steps, which do nothing on any other server. `chooses_durability` tells whether the options do so.
+pub fn additions(node: &NodeOptions, chooses_durability: bool) -> Vec<Addition> {
     let candidates = [
-        ("the durability level or max_loss (REPLICATION IS NOW ASYNCHRONOUS)", is_synchronous),
+        ("the durability level or max_loss (the level is now node,continue)", chooses_durability),
         ("biha.http_listen, which load balancers and the proxy need", node.http_listen.is_some()),
         ("the nodes' sites", node.site.is_some()),
         ("the election timeout, nquorum and minnodes", false),
@@ -33,7 +33,7 @@ pub fn additions(node: &NodeOptions, is_synchronous: bool) -> Vec<Addition> {
                 "this server was upgraded from a biha cluster, and has not kept:\n  {}",
                 lost.join("\n  ")
             ),
-            "Set them again, beginning with: SELECT biha.set_durability('node'). The old nodes must stay stopped, or they elect a second leader.",
+            "Set them again. The old nodes must stay stopped, or they elect a second leader.",
         );
         adapt_parameters(work, parameters)
     })]

@@ -22,8 +22,8 @@ biha_port: 5432
 biha_http_listen: ""
 # regular, referee or referee_with_wal.
 biha_mode: regular
-# The durability level of a new cluster: async or node.
-biha_durability: async
+# The durability level of a new cluster, as for "bihactl init --durability". Empty is the default level, node,continue.
+biha_durability: ""
 
 # biha_settings: all cluster parameters and client rules, as "bihactl settings show" prints them. They replace the present ones.
 # Without this variable they are left alone.

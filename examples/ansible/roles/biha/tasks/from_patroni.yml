@@ -44,7 +44,8 @@
       {{ biha_hosts | selectattr('biha_state.stat.exists') | rejectattr('biha_unfinished.stat.exists') | map(attribute='inventory_hostname') }}
     biha_primaries: "{{ (biha_converted + biha_nodes)[:1] or biha_hosts | rejectattr('biha_signal.stat.exists') | map(attribute='inventory_hostname') }}"
     biha_conversion: >-
-      {{ (['init', '--convert'] if inventory_hostname == biha_primaries[0] else ['add', '--convert-standby'])
+      {{ (['init', '--convert'] + (['--durability=' ~ biha_durability] if biha_durability else [])
+          if inventory_hostname == biha_primaries[0] else ['add', '--convert-standby'])
          + ['--from-patroni=' ~ biha_patroni_file, '--bindir=' ~ biha_bindir] + biha_node_options + biha_conversion_options }}
   block:
     - name: Require one primary

@@ -5,7 +5,7 @@
     - name: Initialize the node
       ansible.builtin.include_tasks: bihactl.yml
       vars:
-        biha_arguments: "{{ ['init', '--durability=' ~ biha_durability] + biha_creation_options }}"
+        biha_arguments: "{{ ['init'] + (['--durability=' ~ biha_durability] if biha_durability else []) + biha_creation_options }}"
 
     - name: Remember the magic string
       ansible.builtin.set_fact:

@@ -152,16 +152,17 @@ pub fn remove(cluster: &mut Cluster, id: u32) -> Result<()> {
         retry_until_true(cluster, &sql, &sql)
     };
     let standbys = cluster.builder.sync_standbys;
-    let mut raised = false;
+    let mut raised = None;
     wait_until(&format!("the removal of node {id}"), LONG_TIMEOUT, || {
         let answer = request_removal(cluster, id);
-        if answer.as_ref().is_err_and(|error| error.to_string().contains(RAISE_SYNC_STANDBYS)) && !raised {
+        let must_raise = answer.as_ref().is_err_and(|error| error.to_string().contains(RAISE_SYNC_STANDBYS));
+        if let Some(standbys) = standbys.filter(|_| must_raise && raised.is_none()) {
             set_sync_standbys(standbys + 1)?;
-            raised = true;
+            raised = Some(standbys);
         }
         answer
     })?;
-    if raised {
+    if let Some(standbys) = raised {
         set_sync_standbys(standbys)?;
     }
     cluster.forget(id)?;

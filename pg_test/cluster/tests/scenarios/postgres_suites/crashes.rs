@@ -66,7 +66,7 @@ pub fn kill_during(leader: &Node, random: &mut Random, mut has_ended: impl FnMut
     let (lost_wal, diverges, writes_pages) =
         (random.below(MAX_LOST_WAL), random.below(8) > 0, random.below(3) == 0);
     if diverges {
-        leader.freeze_walsenders()?;
+        leader.stop_replicating()?;
     }
     let end = leader.value(&format!("SELECT pg_current_wal_lsn() + {lost_wal}"))?;
     let began = Instant::now();

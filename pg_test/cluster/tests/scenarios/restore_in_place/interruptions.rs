@@ -192,26 +192,31 @@ fn the_discarded_history_is_elected_only_if_an_operator_accepts_the_loss() {
 #[test]
 fn commits_that_are_lost_before_the_installation_are_reported() {
     let archive = Archive::make().expect("the archive's directory");
-    run(test_name!(), archiving(&archive, Cluster::builder()), &restore_lines(), |cluster, _| {
-        let mistake = Mistake::make(cluster)?;
-        let leader = cluster.settle()?;
-        let point = PausePoint::arm(leader, "restore-shutdown")?;
-        let command = mistake.start(cluster, leader)?;
-        point.reached()?;
-        leader.freeze_walsenders()?;
-        leader.query("CREATE TABLE only_here ()")?;
-        leader.kill_all()?;
-        expect_status(cluster, command, 2)?;
-        let follower = cluster.others(leader.id)[0];
-        wait_until("the acceptance", LONG_ENOUGH, || {
-            follower.biha("SELECT biha.accept_loss('the host has burned')")
-        })?;
-        // An absent member keeps the restore in the configuration.
-        cluster.wait_leader_other_than(leader.id, LONG_ENOUGH)?;
-        leader.start()?;
-        let is_reported = "SELECT count(*) FROM biha.problems() WHERE code = 'lost_commits'";
-        expect_rows(cluster, DISCARDED)?.wait_biha_value("the report", is_reported, "1", LONG_ENOUGH)
-    });
+    run(
+        test_name!(),
+        archiving(&archive, Cluster::builder().asynchronous()),
+        &restore_lines(),
+        |cluster, _| {
+            let mistake = Mistake::make(cluster)?;
+            let leader = cluster.settle()?;
+            let point = PausePoint::arm(leader, "restore-shutdown")?;
+            let command = mistake.start(cluster, leader)?;
+            point.reached()?;
+            leader.freeze_walsenders()?;
+            leader.query("CREATE TABLE only_here ()")?;
+            leader.kill_all()?;
+            expect_status(cluster, command, 2)?;
+            let follower = cluster.others(leader.id)[0];
+            wait_until("the acceptance", LONG_ENOUGH, || {
+                follower.biha("SELECT biha.accept_loss('the host has burned')")
+            })?;
+            // An absent member keeps the restore in the configuration.
+            cluster.wait_leader_other_than(leader.id, LONG_ENOUGH)?;
+            leader.start()?;
+            let is_reported = "SELECT count(*) FROM biha.problems() WHERE code = 'lost_commits'";
+            expect_rows(cluster, DISCARDED)?.wait_biha_value("the report", is_reported, "1", LONG_ENOUGH)
+        },
+    );
 }
 
 #[test]

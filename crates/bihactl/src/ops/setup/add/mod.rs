@@ -147,7 +147,7 @@ fn add(args: &AddOptions) -> Result<()> {
     let patroni = args
         .from_patroni
         .as_ref()
-        .map(|path| Patroni::inspect(path, &mut args.node, None, &args.accept))
+        .map(|path| Patroni::inspect(path, &mut args.node, None, &args.accept, false))
         .transpose()?;
     let (dir, server) = shared::probe(&args.node)?;
     checks::host(&mut findings, &args.node.host);

@@ -127,7 +127,7 @@ fn check_configuration(
     hba_file: &Path,
 ) {
     checks::convert(findings, &existing.settings, &existing.control, existing.standby);
-    if !args.chooses_durability() {
+    if !args.chooses_durability() && !args.is_copy {
         checks::standby_names(findings, &existing.settings);
     }
     configuration::recovery_targets(findings, &existing.settings);

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use anyhow::Result;
-use biha_core::{ClusterConfig, ConfigVersion, Encryption, Level, Member, Mode, Settings};
+use biha_core::{ClusterConfig, ConfigVersion, Encryption, Level, LevelOrigin, Member, Mode, Settings};
 use biha_io::Magic;
 
 use super::options::InitOptions;
@@ -122,7 +122,8 @@ fn first_config(args: &InitOptions, node: &NodeSpec, encryption: Encryption) -> 
         settings: Settings {
             nquorum: args.nquorum,
             minnodes: args.minnodes,
-            sync_standbys: args.sync_standbys,
+            sync_standbys: args.sync_standbys.unwrap_or(0),
+            level_origin: LevelOrigin::Operator,
             sync_standbys_min: args.sync_standbys_min,
             encryption,
             ..args.former_settings.clone().unwrap_or_default()
@@ -132,8 +133,10 @@ fn first_config(args: &InitOptions, node: &NodeSpec, encryption: Encryption) -> 
     if let Some((level, when)) = args.durability {
         config.settings.choose_durability(level, when);
         config.settings.sync_sites_behind = level == Level::Site;
-        config.derive_standbys();
+    } else if !args.chooses_durability() {
+        config.settings.apply_default_level();
     }
+    config.derive_standbys();
     config
 }
 

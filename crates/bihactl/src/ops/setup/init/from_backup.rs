@@ -35,10 +35,11 @@ pub(super) fn run(args: &InitOptions) -> Result<()> {
     let (dir, server) = shared::probe(node)?;
     let mut findings = Findings::default();
     let keeps_durability = !args.chooses_durability();
-    let args = &match &former.config {
+    let args = match &former.config {
         Some(config) => with_former_config(args, config, &server, &mut findings)?,
         None => args.clone(),
     };
+    let args = &InitOptions { is_copy: true, ..args };
     let external_config = server.has_external_config().then(|| server.config_file.clone());
     former.inherited.tell(args.node.successor(), &[]);
     convert::run(args, &dir, server, findings, None).inspect_err(|_| restoration.note_copy())?;
@@ -95,7 +96,7 @@ fn with_former_config(
     args.nquorum = args.nquorum.or(settings.nquorum);
     args.minnodes = args.minnodes.or(settings.minnodes);
     let level = settings.durability.level;
-    if !args.chooses_durability() && level > Level::Async {
+    if !args.chooses_durability() && former_config::keeps_level(&former.settings) {
         ui::note(&format!(
             "the new cluster has durability {}, as the lost one had. --durability chooses another level",
             level.name()

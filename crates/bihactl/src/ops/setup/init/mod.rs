@@ -24,7 +24,7 @@ mod options;
 use std::rc::Rc;
 
 use anyhow::Result;
-use biha_core::{Level, Mode, NodeId, WhenUnavailable};
+use biha_core::{Mode, NodeId};
 
 use self::options::check_cluster_options;
 pub use self::options::{DEFAULT_NODE_ID, InitOptions};
@@ -55,7 +55,7 @@ pub fn run(args: &InitOptions) -> Result<()> {
     findings.report()?;
 
     let mut args = args.clone();
-    let patroni = adopt_patronis_options(&mut args)?;
+    let patroni = adopt_patronis_options(&mut findings, &mut args)?;
     let (dir, server) = shared::probe(&args.node)?;
     check_host(&mut findings, &args, &dir, &server);
     check_cluster_options(&mut findings, &args);
@@ -79,12 +79,13 @@ fn repeat_output(args: &InitOptions, node: &ExistingNode) -> Result<()> {
 }
 
 /// With `--from-patroni`, inspects Patroni and completes the options from its configuration.
-fn adopt_patronis_options(args: &mut InitOptions) -> Result<Option<Rc<Patroni>>> {
+fn adopt_patronis_options(findings: &mut Findings, args: &mut InitOptions) -> Result<Option<Rc<Patroni>>> {
     let Some(path) = &args.from_patroni else { return Ok(None) };
-    let patroni = Patroni::inspect(path, &mut args.node, args.conninfo.as_ref(), &args.accept)?;
-    if patroni.is_synchronous() {
-        // Only members can confirm commits, so commits continue without standbys until the first standby is converted.
-        args.durability = Some((Level::Node, WhenUnavailable::Continue));
+    let stays_asynchronous = args.is_asynchronous();
+    let patroni =
+        Patroni::inspect(path, &mut args.node, args.conninfo.as_ref(), &args.accept, stays_asynchronous)?;
+    if patroni.is_synchronous() && !args.chooses_durability() {
+        checks::unconverted_standbys(findings, "Patroni's replication is synchronous");
     }
     Ok(Some(patroni))
 }

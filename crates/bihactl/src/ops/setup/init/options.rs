@@ -17,7 +17,6 @@ use crate::settings::Wanted;
 use crate::{parse, ui};
 
 pub const DEFAULT_NODE_ID: u32 = 1;
-const DEFAULT_SYNC_STANDBYS: u32 = 0;
 /// The value of `sync_standbys_min` that turns relaxed mode off.
 const STRICT: i32 = -1;
 
@@ -34,7 +33,7 @@ pub struct InitOptions {
     #[arg(long, conflicts_with_all = ["options", "from_backup"], help_heading = "Conversion options")]
     pub convert: bool,
     /// With --convert: take the running primary over from a paused Patroni that runs with this file or directory.
-    #[arg(long, value_name = "FILE", requires = "convert", conflicts_with_all = ["no_restart", "username", "durability", "sync_standbys", "sync_standbys_min"], help_heading = "Conversion options")]
+    #[arg(long, value_name = "FILE", requires = "convert", conflicts_with_all = ["no_restart", "username", "sync_standbys", "sync_standbys_min"], help_heading = "Conversion options")]
     pub from_patroni: Option<PathBuf>,
     /// With --from-patroni: convert despite the difference that a refusal has named so. Can be repeated.
     #[arg(long, value_name = "NAME", requires = "from_patroni", help_heading = "Conversion options")]
@@ -65,13 +64,13 @@ pub struct InitOptions {
     /// Running nodes needed to accept writes; takes effect once the cluster has that many nodes [default: nquorum].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100), help_heading = "Cluster options")]
     pub minnodes: Option<u32>,
-    /// Durability level: async (the default), node (acknowledged commits survive the loss of any node) or site (of any
-    /// site). While too few nodes or sites are available, commits wait, unless ",continue" is appended.
+    /// Durability level: node (acknowledged commits survive the loss of any node), site (of any site) or async. While too
+    /// few nodes or sites are available, commits wait, unless ",continue" is appended [default: node,continue].
     #[arg(long, value_name = "LEVEL[,continue]", value_parser = parse::durability, conflicts_with_all = ["sync_standbys", "sync_standbys_min"], help_heading = "Cluster options")]
     pub durability: Option<(Level, WhenUnavailable)>,
-    /// Synchronous replication: each commit waits for this many other nodes.
-    #[arg(long, value_name = "K", default_value_t = DEFAULT_SYNC_STANDBYS, value_parser = clap::value_parser!(u32).range(0..=100), help_heading = "Cluster options")]
-    pub sync_standbys: u32,
+    /// Instead of a level: each commit waits for this many other nodes.
+    #[arg(long, value_name = "K", value_parser = clap::value_parser!(u32).range(0..=100), help_heading = "Cluster options")]
+    pub sync_standbys: Option<u32>,
     /// Relaxed mode: the minimum number of nodes that a commit waits for while standbys are missing; -1 is strict.
     #[arg(
         long,
@@ -104,6 +103,9 @@ pub struct InitOptions {
     /// The settings that a restore has found in its backup. The options take precedence.
     #[arg(skip)]
     pub former_settings: Option<Settings>,
+    /// The server is a copy or a restored backup, and so has none of the standbys that its settings name.
+    #[arg(skip)]
+    pub is_copy: bool,
 }
 
 impl InitOptions {
@@ -128,18 +130,23 @@ impl InitOptions {
             nquorum: None,
             minnodes: None,
             durability: None,
-            sync_standbys: DEFAULT_SYNC_STANDBYS,
+            sync_standbys: None,
             sync_standbys_min: STRICT,
             no_encryption: false,
             magic_file,
             options: None,
             without_effect: InitWithoutEffect::default(),
             former_settings: None,
+            is_copy: false,
         }
     }
 
+    pub(super) fn is_asynchronous(&self) -> bool {
+        matches!(self.durability, Some((Level::Async, _))) || self.sync_standbys == Some(0)
+    }
+
     pub(super) fn chooses_durability(&self) -> bool {
-        self.durability.is_some() || self.sync_standbys > 0
+        self.durability.is_some() || self.sync_standbys.is_some()
     }
 }
 
@@ -168,11 +175,11 @@ pub(super) fn check_cluster_options(findings: &mut Findings, args: &InitOptions)
             ));
         }
     }
-    if args.sync_standbys_min > i32::try_from(args.sync_standbys).unwrap_or(i32::MAX) {
+    if args.sync_standbys_min > i32::try_from(args.sync_standbys.unwrap_or(0)).unwrap_or(i32::MAX) {
         findings.error("--sync-standbys-min is larger than --sync-standbys", "");
     }
     check_durability(findings, args);
-    if args.sync_standbys > 0 {
+    if args.sync_standbys > Some(0) {
         findings.warn(
             "with --sync-standbys commits wait until the cluster has followers",
             format!("Add them with: {}", hint::add_node(Placeholder::Dir)),

@@ -102,7 +102,10 @@ impl Patroni {
         let mut expected = self.expectation(node, conf, role)?;
         let mut differences = self.configured_differences();
         // An interrupted conversion may have stopped Patroni. Then this node has no answers to preserve, but the standbys have.
-        if self.daemon.is_none() && role == Role::Primary && self.is_synchronous() {
+        if self.daemon.is_none()
+            && role == Role::Primary
+            && self.future_mode(self.stays_asynchronous).is_some()
+        {
             let text = "Patroni is stopped, so it is unknown whether the standbys would still pass /sync, /async and /quorum";
             differences.push(Difference::new(SYNCHRONOUS, text, USE_REPLICA));
         }
@@ -196,7 +199,7 @@ impl Patroni {
         }
 
         // The operator must learn of the standbys' differences now, because there is no simple way back after the primary's conversion.
-        if let Some(mode) = self.config.synchronous().filter(|_| role == Role::Primary) {
+        if let Some(mode) = self.future_mode(self.stays_asynchronous).filter(|_| role == Role::Primary) {
             let cluster = probe.json("/cluster").context("GET /cluster")?;
             let members = cluster["members"].as_array().context("/cluster lists no members")?;
             let changes = changes_of_standbys(members, &self.name, mode);

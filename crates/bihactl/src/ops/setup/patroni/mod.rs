@@ -58,6 +58,8 @@ pub struct Patroni {
     listen: ListenAddress,
     /// The names of the differences that the operator accepts.
     accepted: Vec<String>,
+    /// The options choose the level `async` for the new cluster.
+    stays_asynchronous: bool,
     slots: Vec<PatroniSlot>,
     /// The settings in the postgresql.conf that Patroni has written.
     written: BihaConf,
@@ -72,6 +74,7 @@ impl Patroni {
         node: &mut NodeOptions,
         conninfo: Option<&ConnectionString>,
         accepted: &[String],
+        stays_asynchronous: bool,
     ) -> Result<Rc<Patroni>> {
         let mut findings = Findings::default();
         checks::user(&mut findings, &node.pgdata);
@@ -120,6 +123,7 @@ impl Patroni {
             name: text(&config.local["name"]).context("Patroni's configuration has no name")?,
             listen: listen_address(&config)?,
             accepted: accepted.to_vec(),
+            stays_asynchronous,
             slots: slots::managed(&mut session, &config)?,
             written: BihaConf::parse(&files::read_text(&server.config_file)?.unwrap_or_default()),
             rule_files: RULE_FILES

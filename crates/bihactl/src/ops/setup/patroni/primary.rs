@@ -121,12 +121,6 @@ impl Patroni {
                 format!("Switch over first: {}", self.patronictl("switchover")),
             );
         }
-        if self.is_synchronous() {
-            findings.warn(
-                "commits are asynchronous until the first standby is converted",
-                "Convert a standby right after this command.",
-            );
-        }
         for (name, running) in self
             .server
             .command_line

@@ -9,7 +9,6 @@ use anyhow::{Context, Result};
 use biha_pgdata::paths;
 
 use super::Patroni;
-use super::standby::followers;
 use crate::conf::{BIHA_CONF_FILE, BihaConf, remove_include};
 use crate::hint::bihactl;
 use crate::local_server::control;
@@ -61,9 +60,9 @@ pub fn resume(path: &Path, node: &NodeOptions, accepted: &[String]) -> Result<bo
         interrupt::pause(Duration::from_millis(200))?;
     }
     let mut node = node.clone();
-    let patroni = Patroni::inspect(path, &mut node, None, accepted)?;
+    let patroni = Patroni::inspect(path, &mut node, None, accepted, false)?;
     patroni.complete_standby(&members)?;
-    let role = patroni.role_among(followers(&require_leader(&members)?.1)?);
+    let role = patroni.role_in(&require_leader(&members)?.1, 0)?;
     let conf = BihaConf::parse(&files::read_text(&dir.file(BIHA_CONF_FILE))?.unwrap_or_default());
     patroni.expectation(&node, &conf, role)?.without_readiness().verify()?;
     files::remove_file(&dir.file(UNFINISHED)).map(|()| true)

@@ -53,7 +53,7 @@ impl Patroni {
                 self.refuse_unless_accepted(&mut findings, CLIENT_RULES, &text, &advice);
             }
         }
-        let role = self.role_among(followers(&require_leader(&leader.login)?.1)? + 1);
+        let role = self.role_in(&require_leader(&leader.login)?.1, 1)?;
         let verification = self.compare_checks(&mut findings, node, conf, role)?;
         findings.report()?;
         let (mut steps, mut carried) = (Vec::new(), Vec::new());
@@ -104,16 +104,27 @@ impl Patroni {
                 self.refuse_unless_accepted(&mut findings, CLIENT_RULES, &text, &advice);
             }
         }
-        self.compare_checks(&mut findings, node, conf, self.role_among(1))?;
+        self.compare_checks(&mut findings, node, conf, self.role_among(1, false))?;
         findings.report()?;
         self.announce(Vec::new(), node, conf);
         Ok(())
     }
 
+    /// The synchronous mode after the conversion: Patroni's own, or otherwise that of the default level.
+    pub(super) fn future_mode(&self, stays_asynchronous: bool) -> Option<Synchronous> {
+        let default = Synchronous { standbys: 1, minimum: 0 };
+        self.config.synchronous().or((!stays_asynchronous).then_some(default))
+    }
+
+    /// This node's role once so many followers have been added to this cluster.
+    pub(super) fn role_in(&self, view: &ClusterView, added: i32) -> Result<Role> {
+        Ok(self.role_among(followers(view)? + added, view.sync_standbys == 0))
+    }
+
     /// This node's role in a cluster with so many followers.
-    pub(super) fn role_among(&self, followers: i32) -> Role {
+    fn role_among(&self, followers: i32, stays_asynchronous: bool) -> Role {
         match self.server.standby {
-            true => Role::Standby(Standby::among(followers, self.config.synchronous())),
+            true => Role::Standby(Standby::among(followers, self.future_mode(stays_asynchronous))),
             false => Role::Primary,
         }
     }
@@ -176,7 +187,7 @@ impl Patroni {
     }
 }
 
-pub(super) fn followers(view: &ClusterView) -> Result<i32> {
+fn followers(view: &ClusterView) -> Result<i32> {
     let members = view.nodes.iter().filter(|node| !node.is_referee() && !node.joining).count();
     Ok(i32::try_from(members.saturating_sub(1))?)
 }

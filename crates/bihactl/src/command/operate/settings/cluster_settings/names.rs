@@ -48,8 +48,12 @@ fn of_node(member: &Member, with_vote: bool) -> Vec<(&'static str, String)> {
 fn default_value(name: &str, is_of_node: bool) -> Option<String> {
     let defaults = match is_of_node {
         true => of_node(&Member::new("", 0, 0, Mode::Regular), true),
-        // That is the default of a new cluster.
-        false => of_cluster(&Settings { encryption: Encryption::Require, ..Settings::default() }),
+        false => {
+            // These are the defaults of a new cluster.
+            let mut settings = Settings { encryption: Encryption::Require, ..Settings::default() };
+            settings.apply_default_level();
+            of_cluster(&settings)
+        }
     };
     defaults.into_iter().find_map(|(own, value)| own.eq_ignore_ascii_case(name).then_some(value))
 }

@@ -97,6 +97,9 @@ fn queues(config: &ClusterConfig, wanted: &Wanted) -> Result<Vec<VecDeque<Step>>
 /// As its function does, a level or a bound ends the overrides that are not named with it.
 fn wanted_commits(now: &Settings, wanted: &Wanted) -> Result<ChosenCommits, Diagnostic> {
     let mut goal = ChosenCommits::of(now);
+    if now.has_default_level() && wanted.of_cluster.values().flatten().any(Setting::replaces_default_level) {
+        goal = ChosenCommits::of(&Settings::default());
+    }
     if let Some(&Some(Setting::Durability(level, when))) = wanted.of_cluster.get(DURABILITY) {
         // Level `async` does not remove a bound.
         if level != Level::Async || goal.max_loss.is_none() {
@@ -156,8 +159,15 @@ fn commit_changes(now: &Settings, wanted: &Wanted) -> Result<Vec<Setting>, Diagn
     add(Setting::MaxLoss(None, WhenUnavailable::Wait), &|_, now| {
         now.max_loss.is_some() && goal.max_loss.is_none() && goal.level == Level::Async
     });
-    add(Setting::Durability(goal.level, goal.when), &|_, now| {
-        now.level != goal.level
+    // A named level must be recorded as chosen if the default would otherwise replace it, or be replaced by the other changes.
+    let names_level = wanted.of_cluster.contains_key(DURABILITY);
+    let is_replaced = wanted.of_cluster.values().flatten().any(Setting::replaces_default_level);
+    add(Setting::Durability(goal.level, goal.when), &|settings, now| {
+        if settings.has_default_level() && is_replaced {
+            return goal.level != Level::Async || goal == ChosenCommits::of(&Settings::default());
+        }
+        names_level && settings.lacks_chosen_level() && goal == now
+            || now.level != goal.level
             || goal.level != Level::Async && goal.standbys.is_none() && now.standbys.is_some()
     });
     add(Setting::SyncStandbys(goal.standbys.unwrap_or(0)), &|_, now| now.standbys != goal.standbys);
@@ -292,7 +302,34 @@ mod tests {
 
     fn cluster(nodes: u32) -> ClusterConfig {
         let members = (1..=nodes).map(|id| (NodeId(id), Member::new("h", 1, 2, Mode::Regular))).collect();
-        ClusterConfig { members, ..ClusterConfig::default() }
+        let mut config = ClusterConfig { members, ..ClusterConfig::default() };
+        config.settings.choose_durability(Level::Async, WhenUnavailable::Wait);
+        config
+    }
+
+    #[test]
+    fn another_choice_replaces_the_default_level_without_an_asynchronous_step() {
+        let mut default = cluster(3);
+        default.settings.apply_default_level();
+        default.derive_standbys();
+        assert_eq!(steps(&default, &Shown::of(&default).text(None)), []);
+        assert_eq!(steps(&default, "biha.sync_standbys = 2"), [Step::Cluster(Setting::SyncStandbys(2))]);
+        for file in [
+            "biha.durability = async",
+            "biha.sync_standbys = 0",
+            "biha.sync_standbys = 1",
+            "biha.sync_sites = 1",
+            "biha.max_loss = 1MB",
+            "biha.durability = 'node,continue'\nbiha.sync_standbys = 2",
+        ] {
+            assert_eq!(changed(&default, file).settings, changed(&cluster(3), file).settings, "{file}");
+        }
+    }
+
+    #[test]
+    fn async_is_recorded_as_chosen_in_a_cluster_of_an_earlier_version() {
+        let earlier = ClusterConfig { settings: Settings::default(), ..cluster(3) };
+        assert_eq!(changed(&earlier, "biha.durability = async").settings, cluster(3).settings);
     }
 
     fn plan(config: &ClusterConfig, text: &str) -> Result<Plan> {

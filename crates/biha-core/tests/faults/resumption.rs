@@ -1,0 +1,221 @@
+//! Commits resume without an operator if most members run and one of them has every acknowledged commit. This is checked for every
+//! shape of up to five members, every level, and every sequence of two faults and one operation. The forecast of each fault must be right.
+//!
+//! `CASE=text` runs only the sequences whose names begin so, and `SEED=1` prints their traces.
+
+use biha_core::*;
+
+use super::sim::{Cluster, member};
+use super::two_sites::{add_referee, all_follow, layout, start, wait};
+
+/// Commits that have not resumed after so many ms are taken to wait for good. A node that starts may wait five election timeouts for others.
+const RESUME_TIMEOUT: Millis = 15_000;
+/// After so many ms, the leader has adapted the configuration to a fault.
+const ADAPTATION: Millis = 4000;
+const NEW_NODE: NodeId = NodeId(9);
+/// Clients commit once in so many ms.
+const PACE: Millis = 250;
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    HostLost(NodeId),
+    Stopped(NodeId),
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Operation {
+    Start(NodeId),
+    Remove(NodeId),
+    Add,
+    SwitchOver,
+}
+
+fn shape(nodes: u32, referee: Option<Mode>) -> ClusterConfig {
+    let members = (1..=nodes).map(|id| (NodeId(id), member(Mode::Regular, -1))).collect();
+    let mut config = ClusterConfig { members, ..ClusterConfig::default() };
+    if let Some(mode) = referee {
+        add_referee(&mut config, mode, "");
+    }
+    config
+}
+
+/// Lets clients commit until the cluster has adapted to the last event, and returns whether commits are acknowledged then.
+fn commits_resume(cluster: &mut Cluster) -> bool {
+    for round in 0..RESUME_TIMEOUT / PACE {
+        let before = cluster.checks.commits();
+        for id in cluster.ids() {
+            let _ = cluster.commit(id);
+        }
+        cluster.run(PACE);
+        if round * PACE >= ADAPTATION && cluster.checks.commits() > before {
+            return true;
+        }
+    }
+    false
+}
+
+fn leader(cluster: &Cluster) -> Option<&Node> {
+    let mut nodes = cluster.hosts.values().filter_map(|host| host.controller.as_ref());
+    nodes.find(|node| node.state().is_leader())
+}
+
+/// What the leader says about the loss of this member: whether writes would continue.
+fn forecast(cluster: &Cluster, lost: NodeId) -> Option<Loss> {
+    let leader = leader(cluster)?;
+    let view = leader.view();
+    let heard = |member: &MemberView| Heard {
+        id: member.id,
+        state: member.state,
+        position: member.position,
+        standing: Standing::Trusted,
+        is_slow: false,
+        confirms: member.state != NodeState::NodeError,
+    };
+    let heard: Vec<Heard> = view.members.iter().map(heard).collect();
+    let impairment = view.relies_on_referees.then_some(Impairment::OnlyReferees);
+    leader.config().losses(&heard, impairment).into_iter().find(|(id, _)| *id == lost).map(|(_, loss)| loss)
+}
+
+/// Whether the rule promises that commits resume. It is judged by the hosts and their WAL, and not by the votes of the moment.
+fn must_resume(cluster: &Cluster) -> bool {
+    let configs = cluster.hosts.values().map(|host| &host.disk.config);
+    let config = configs.max_by_key(|config| config.version).unwrap();
+    // A node that was added without a quorum has never voted.
+    let members = config.members.iter().filter(|(id, member)| **id != NEW_NODE || !member.joining);
+    let running: Vec<(&NodeId, &Member)> =
+        members.clone().filter(|(id, _)| cluster.host(**id).controller.is_some()).collect();
+    let with_wal: Vec<NodeId> =
+        running.iter().filter(|(_, member)| member.mode != Mode::Referee).map(|(id, _)| **id).collect();
+    let has_data_node = running.iter().any(|(_, member)| member.mode == Mode::Regular);
+    let has_all_commits = with_wal.iter().any(|id| cluster.lost_commit(*id, |_| true).is_none());
+    let is_strict = config.settings.when_unavailable() == WhenUnavailable::Wait;
+    let has_standbys = !is_strict || with_wal.len() > config.settings.sync_standbys as usize;
+    2 * running.len() > members.count() && has_data_node && has_all_commits && has_standbys
+}
+
+fn expect_rule(cluster: &mut Cluster, after: &str) -> Result<bool, String> {
+    let is_promised = must_resume(cluster);
+    let resumes = commits_resume(cluster);
+    cluster.trace.drain(..).for_each(|line| println!("{line}"));
+    match cluster.checks.violations.first() {
+        Some(violation) => Err(violation.clone()),
+        None if is_promised && must_resume(cluster) && !resumes => {
+            Err(format!("commits do not resume after {after}"))
+        }
+        None => Ok(resumes),
+    }
+}
+
+fn operate(cluster: &mut Cluster, operation: Operation) {
+    let leader = leader(cluster).map(|node| node.hard().node);
+    let command = match (operation, leader) {
+        (Operation::Start(id), _) => return cluster.boot(id),
+        (_, None) => return,
+        (Operation::Remove(id), _) => Command::RemoveNode(id),
+        (Operation::SwitchOver, Some(leader)) => {
+            let follows = |id: &NodeId| cluster.host(*id).state() == Some(NodeState::Follower);
+            Command::SetLeader(cluster.ids().into_iter().find(follows).unwrap_or(leader))
+        }
+        (Operation::Add, Some(_)) => Command::AddNode(NEW_NODE, member(Mode::Regular, -1)),
+    };
+    let Some(leader) = leader else { return };
+    cluster.step(leader, Input::Command(1, command));
+    cluster.run(PACE);
+    let source = cluster.host(leader);
+    if source.disk.config.members.contains_key(&NEW_NODE) {
+        let (config, options) = (source.disk.config.clone(), source.options);
+        cluster.add_host(NEW_NODE, config, options);
+        cluster.renew(NEW_NODE, leader);
+        cluster.boot(NEW_NODE);
+    }
+}
+
+fn run(config: &ClusterConfig, faults: [Fault; 2], operation: Operation) -> Result<(), String> {
+    let mut cluster = start(1, config, 0);
+    cluster.checks.lossless = true;
+    wait(&mut cluster, "all to follow", all_follow)?;
+    let mut writes = expect_rule(&mut cluster, "the start")?;
+    for fault in faults {
+        let (Fault::HostLost(id) | Fault::Stopped(id)) = fault;
+        let forecast = forecast(&cluster, id).filter(|_| writes);
+        match fault {
+            Fault::HostLost(_) => cluster.kill_host(id),
+            Fault::Stopped(_) => cluster.stop(id),
+        }
+        cluster.run(PACE);
+        writes = expect_rule(&mut cluster, &format!("{fault:?}"))?;
+        if let Some(forecast) = forecast.filter(|forecast| forecast.writes != writes) {
+            return Err(format!("the forecast of {fault:?} is wrong: {}", forecast.text));
+        }
+    }
+    operate(&mut cluster, operation);
+    match expect_rule(&mut cluster, "the operation")? {
+        false if writes => Err("the operation has stopped commits".to_owned()),
+        _ => Ok(()),
+    }
+}
+
+/// Runs all sequences, and reports all that fail. Followers beyond the second would only repeat the sequences of those.
+fn enumerate(shapes: impl IntoIterator<Item = ClusterConfig>, level: Level) {
+    let mut failures = Vec::new();
+    for shape in shapes {
+        let last = NodeId(shape.members.len() as u32);
+        let ids: Vec<NodeId> = shape.members.keys().copied().filter(|id| id.0 <= 3 || *id == last).collect();
+        let pairs = ids.iter().flat_map(|first| ids.iter().map(move |second| (*first, *second)));
+        for (first, second) in pairs.filter(|(first, second)| first != second || ids.len() == 1) {
+            for when in [WhenUnavailable::Continue, WhenUnavailable::Wait] {
+                let mut config = shape.clone();
+                config.settings.choose_durability(level, when);
+                config.derive_standbys();
+                let operations = [
+                    Operation::Start(first),
+                    Operation::Start(second),
+                    Operation::Remove(first),
+                    Operation::Add,
+                    Operation::SwitchOver,
+                ];
+                for faults in [
+                    [Fault::HostLost(first), Fault::Stopped(second)],
+                    [Fault::Stopped(first), Fault::HostLost(second)],
+                ] {
+                    for operation in operations {
+                        let modes: Vec<Mode> = config.members.values().map(|member| member.mode).collect();
+                        let case = format!("{modes:?} {when:?} {faults:?} {operation:?}");
+                        if std::env::var("CASE").is_ok_and(|wanted| !case.starts_with(&wanted)) {
+                            continue;
+                        }
+                        failures.extend(
+                            run(&config, faults, operation).err().map(|why| format!("{case}: {why}")),
+                        );
+                    }
+                }
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{} sequences fail:\n{}", failures.len(), failures.join("\n"));
+}
+
+#[test]
+fn commits_resume_without_a_referee() {
+    enumerate((1..=5).map(|nodes| shape(nodes, None)), Level::Node);
+}
+
+#[test]
+fn commits_resume_with_a_referee() {
+    enumerate((2..=4).map(|nodes| shape(nodes, Some(Mode::Referee))), Level::Node);
+}
+
+#[test]
+fn commits_resume_with_a_referee_with_wal() {
+    enumerate((2..=4).map(|nodes| shape(nodes, Some(Mode::RefereeWithWal))), Level::Node);
+}
+
+#[test]
+fn commits_resume_at_two_sites() {
+    let with_referee = |nodes| {
+        let mut config = layout(nodes, nodes, true);
+        add_referee(&mut config, Mode::RefereeWithWal, "c");
+        config
+    };
+    enumerate([1, 2].map(with_referee), Level::Site);
+}

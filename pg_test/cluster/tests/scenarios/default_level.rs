@@ -1,0 +1,138 @@
+//! With default settings no acknowledged commit is lost, and writes resume without an operator while most members run.
+
+use anyhow::{Result, ensure};
+use biha_cluster_tests::client::Session;
+use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::oracle::{Load, Oracle};
+use biha_cluster_tests::process;
+use biha_cluster_tests::scenario::{judge, run};
+use biha_cluster_tests::wait::poll_servers;
+use rustix::process::Signal;
+
+use crate::common::{LONG_ENOUGH, expect_exit, expect_no_loss, failover_lines, fault_lines, wait_process};
+
+const DURABILITY: &str = "SELECT concat_ws(' ', level, when_unavailable, in_force) FROM biha.durability()";
+
+fn wait_durability(node: &Node, wanted: &str) -> Result<()> {
+    node.wait_biha_value("the durability", DURABILITY, wanted, LONG_ENOUGH)
+}
+
+/// Waits until this node acknowledges a commit.
+fn wait_commit(node: &Node) -> Result<()> {
+    poll_servers("an acknowledged commit", LONG_ENOUGH, || {
+        Session::open(&node.address, "postgres", LONG_ENOUGH)?
+            .query("SELECT txid_current(), pg_logical_emit_message(true, '', '')")
+    })
+    .map(drop)
+}
+
+#[test]
+fn a_cluster_grows_and_shrinks_at_the_default_level() {
+    run(test_name!(), Cluster::builder().nodes(1), &failover_lines(), |cluster, _| {
+        wait_durability(cluster.node(1), "node continue async")?;
+        let oracle = Oracle::start(cluster, Load::default())?;
+        for _ in 2..=3 {
+            oracle.wait_acks(20, LONG_ENOUGH)?;
+            cluster.add_node()?;
+            wait_durability(cluster.settle()?, "node continue node")?;
+        }
+        for id in [3, 2] {
+            expect_exit(cluster, cluster.node(1), &["remove", "--id", &id.to_string()], 0)?;
+            cluster.forget(id)?;
+            cluster.clear_away(id)?;
+            oracle.wait_acks(20, LONG_ENOUGH)?;
+        }
+        wait_durability(cluster.node(1), "node continue async")?;
+        expect_exit(cluster, cluster.node(1), &["status", "--wait"], 0)?;
+        expect_no_loss(&judge(cluster, &oracle.stop()?)?)
+    });
+}
+
+#[test]
+fn both_data_nodes_write_without_the_referee_after_the_follower_was_away() {
+    run(test_name!(), Cluster::builder().nodes(2).referee(), &fault_lines(), |cluster, _| {
+        let (leader, follower) = (cluster.node(1), cluster.node(2));
+        let oracle = Oracle::start(cluster, Load::default())?;
+        follower.stop(StopMode::Fast)?;
+        wait_durability(leader, "node continue async")?;
+        oracle.wait_acks(20, LONG_ENOUGH)?;
+        cluster.referee().kill_all()?;
+        leader.wait_state(&["LEADER_RO"], LONG_ENOUGH)?;
+        follower.start()?;
+        wait_commit(leader)?;
+        cluster.referee().start()?;
+        wait_durability(cluster.settle()?, "node continue node")?;
+        leader.kill_all()?;
+        wait_commit(follower)?;
+        leader.start()?;
+        expect_no_loss(&judge(cluster, &oracle.stop()?)?)
+    });
+}
+
+#[test]
+fn a_lost_standby_is_replaced_while_commits_wait_for_it() {
+    run(test_name!(), Cluster::builder().nodes(2).referee(), &fault_lines(), |cluster, _| {
+        cluster.node(1).biha("SELECT biha.set_durability('node')")?;
+        cluster.forget(2)?;
+        cluster.clear_away(2)?;
+        cluster.add_node()?;
+        let leader = cluster.node(1);
+        wait_commit(leader)?;
+        expect_exit(cluster, leader, &["remove", "--id", "2"], 0)?;
+        wait_durability(cluster.settle()?, "node wait node")
+    });
+}
+
+#[test]
+fn a_new_leader_without_its_standby_names_the_cause_and_a_remedy() {
+    run(test_name!(), Cluster::builder().nodes(2).referee(), &fault_lines(), |cluster, _| {
+        let (old, new) = (cluster.node(1), cluster.node(2));
+        old.biha("SELECT biha.set_durability('node')")?;
+        cluster.settle()?.kill_all()?;
+        let said = poll_servers("the cause", LONG_ENOUGH, || {
+            let said = expect_exit(cluster, new, &["status"], 1)?;
+            ensure!(said.contains("0 of the 1 required synchronous standbys work"), "{said}");
+            Ok(said)
+        })?;
+        let remedy = ["settings", "set", "biha.sync_standbys_min=0"];
+        ensure!(said.contains(&remedy.join(" ")), "{said}");
+        expect_exit(cluster, new, &remedy, 0)?;
+        wait_commit(new)
+    });
+}
+
+#[test]
+fn a_hung_wal_receiver_does_not_prevent_the_failover() {
+    run(test_name!(), Cluster::builder(), &fault_lines(), |cluster, _| {
+        let (leader, oracle) = (cluster.node(1), Oracle::start(cluster, Load::default())?);
+        process::signal(wait_process(cluster.node(3), "walreceiver", LONG_ENOUGH)?.pid, Signal::STOP)?;
+        oracle.wait_acks(20, LONG_ENOUGH)?;
+        leader.kill_all()?;
+        wait_commit(cluster.wait_leader_other_than(leader.id, LONG_ENOUGH)?)?;
+        leader.start()?;
+        expect_no_loss(&judge(cluster, &oracle.stop()?)?)
+    });
+}
+
+#[test]
+fn a_lowered_default_of_synchronous_commit_is_reported_on_every_node() {
+    run(test_name!(), Cluster::builder(), &fault_lines(), |cluster, _| {
+        let promises =
+            "SELECT bool_or(result LIKE '%nothing is lost%') FROM biha.resilience() WHERE lost_id = 1";
+        for (value, durability, promise) in
+            [("local", "node continue async", "f"), ("on", "node continue node", "t")]
+        {
+            cluster.node(1).set("synchronous_commit", value)?;
+            for node in cluster.nodes() {
+                wait_durability(node, durability)?;
+                ensure!(
+                    node.biha_value(promises)? == promise,
+                    "the forecast of node {} with {value}",
+                    node.id
+                );
+            }
+        }
+        Ok(())
+    });
+}
