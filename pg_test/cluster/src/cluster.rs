@@ -307,7 +307,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Three asynchronous nodes with biha, in namespaces if the harness can make them.
+    /// Three nodes with biha, in namespaces if the harness can make them.
     pub fn builder() -> Builder {
         Builder {
             replication: Replication::Biha,

@@ -17,6 +17,7 @@ pub mod scale;
 pub mod sites;
 pub mod status;
 pub mod steady;
+pub mod synchronous_pause;
 pub mod throughput;
 pub mod verification;
 

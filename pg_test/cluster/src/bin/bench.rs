@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use biha_cluster_tests::bench::releases::{Contender, alternate};
 use biha_cluster_tests::bench::{
     Figure, Target, busy, entry_points, faults, max_loss, overhead, prewarm, proxy, rebuild, repeat,
-    replay_lag, scale, sites, status, steady, table, throughput, verification,
+    replay_lag, scale, sites, status, steady, synchronous_pause, table, throughput, verification,
 };
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::network::Network;
@@ -95,11 +95,7 @@ fn plan() -> Vec<(Builder, Vec<Repeated>)> {
         ),
         (
             default_cluster().asynchronous(),
-            vec![
-                repeated("switchover, asynchronous", 200.0, switchover),
-                repeated("crash, asynchronous", 150.0, crash),
-                repeated("rejoin after crash, 64 MB diverged", 3000.0, faults::rejoin_diverged),
-            ],
+            vec![repeated("rejoin after crash, 64 MB diverged", 3000.0, faults::rejoin_diverged)],
         ),
         (
             default_cluster().nodes(1),
@@ -133,8 +129,9 @@ fn measure_faults(options: &Options) -> Result<Vec<Figure>> {
 /// Measures the wanted figures of one kind.
 type Group = fn(&Options, &dyn Fn(&str) -> bool) -> Result<Vec<Figure>>;
 
-const GROUPS: [Group; 13] = [
+const GROUPS: [Group; 14] = [
     |options, _| measure_faults(options),
+    |options, wanted| synchronous_pause::measure(options.times, wanted),
     |options, wanted| busy::measure(options.times, options.seconds, wanted),
     |options, wanted| entry_points::measure(options.times, wanted),
     |options, wanted| proxy::measure(options.times, options.seconds, wanted),

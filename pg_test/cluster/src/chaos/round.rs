@@ -174,13 +174,13 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
         timer::measure_elapsed_time();
     }
     round.shape.configure(cluster)?;
-    if round.lossless && round.shape != Shape::Relaxed {
-        let leader = cluster.leader()?;
-        leader.biha_value("SELECT biha.set_lossless('require')")?;
-        ensure!(
-            leader.biha_value("SELECT bool_and(lossless) FROM biha.config()")? == "t",
-            "it is not lossless"
-        );
+    let is_strict = round.lossless && round.shape.is_strict();
+    if is_strict {
+        cluster.leader()?.biha_value("SELECT biha.set_lossless('require')")?;
+    }
+    if round.lossless {
+        let lossless = cluster.leader()?.biha_value("SELECT bool_and(lossless) FROM biha.config()")?;
+        ensure!(lossless == "t", "it is not lossless");
     }
     let mut backup = Backup::start(cluster)?;
     let patient = node_ids(cluster);
@@ -232,9 +232,7 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
     let mut report = check::judge(cluster, criteria, &load, &seen, record)?;
     report.violations.extend(backup.violations(cluster)?);
     if round.faults > 0 {
-        report
-            .violations
-            .extend(reports::cause_outage(cluster, round.lossless && round.shape != Shape::Relaxed)?);
+        report.violations.extend(reports::cause_outage(cluster, is_strict)?);
     }
     if round.diverging > 0 && !diverging.is_empty() {
         doubt::run(cluster, round.seed).context("after a disk has lost writes")?;

@@ -51,6 +51,11 @@ impl Shape {
         }
     }
 
+    /// Do the commits of a lossless round wait for missing standbys? The other shapes have the default level.
+    pub fn is_strict(self) -> bool {
+        matches!(self, Shape::Referee | Shape::TwoSites)
+    }
+
     /// Makes the settings that need a running cluster.
     pub fn configure(self, cluster: &Cluster) -> Result<()> {
         if self == Shape::TwoSites {

@@ -5,6 +5,7 @@
 mod everyday_states;
 mod generated_states;
 mod incremental_backups;
+mod sequences;
 mod short;
 
 use std::env;
@@ -89,7 +90,7 @@ fn chaos_asynchronous_with_reclones() -> Result<()> {
 
 #[test]
 fn chaos_with_a_referee() -> Result<()> {
-    chaos(test_name!(), Round { seed: 5, shape: Shape::Referee, ..MIXED })
+    chaos(test_name!(), Round { seed: 5, shape: Shape::Referee, lossless: true, ..MIXED })
 }
 
 #[test]

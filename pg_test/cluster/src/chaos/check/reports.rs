@@ -104,10 +104,10 @@ impl Reports {
 }
 
 /// The random faults rarely stop writes for ten seconds, so each round ends with a fault that does. Returns the violations.
-pub fn cause_outage(cluster: &Cluster, is_synchronous: bool) -> Result<Vec<String>> {
+pub fn cause_outage(cluster: &Cluster, is_strict: bool) -> Result<Vec<String>> {
     let (reports, leader) = (Reports::of(cluster), cluster.wait_healthy(LONG_TIMEOUT)?);
     let others = || cluster.servers().filter(|node| node.id != leader.id);
-    if is_synchronous {
+    if is_strict {
         let ports: Vec<String> = cluster.nodes().iter().map(|node| node.address.port.to_string()).collect();
         let hosts: Vec<&str> = cluster.servers().map(|node| node.address.host.as_str()).collect();
         // The heartbeats still arrive, but no WAL does.

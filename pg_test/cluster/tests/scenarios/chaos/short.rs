@@ -1,4 +1,4 @@
-//! `make chaos MINUTES=n`: one round for each shape of a cluster, which together take n minutes and judge only safety.
+//! `make chaos MINUTES=n`: one lossless round for each shape of a cluster. The rounds together take n minutes and judge only safety.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -27,7 +27,7 @@ fn duration() -> Result<Duration> {
 }
 
 /// Each run has other faults, unless `SEED` is set.
-fn short(name: &str, shape: Shape, lossless: bool) -> Result<()> {
+fn short(name: &str, shape: Shape) -> Result<()> {
     let seed = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock is before 1970")?.as_secs();
     let duration = duration()?;
     // The plan has the proportions of the long rounds, and more steps than any machine completes.
@@ -35,8 +35,8 @@ fn short(name: &str, shape: Shape, lossless: bool) -> Result<()> {
     let round = Round {
         seed,
         shape,
-        lossless,
-        autoreclone: lossless,
+        lossless: true,
+        autoreclone: true,
         faults: 30 * parts,
         planned: 7 * parts,
         useless: 4 * parts,
@@ -50,35 +50,35 @@ fn short(name: &str, shape: Shape, lossless: bool) -> Result<()> {
 #[test]
 #[ignore = "make chaos MINUTES=20"]
 fn five_nodes() -> Result<()> {
-    short(test_name!(), Shape::Five, true)
+    short(test_name!(), Shape::Five)
 }
 
 #[test]
 #[ignore = "make chaos MINUTES=20"]
 fn referee_with_wal() -> Result<()> {
-    short(test_name!(), Shape::RefereeWithWal, true)
+    short(test_name!(), Shape::RefereeWithWal)
 }
 
 #[test]
 #[ignore = "make chaos MINUTES=20"]
 fn referee_without_wal() -> Result<()> {
-    short(test_name!(), Shape::Referee, false)
+    short(test_name!(), Shape::Referee)
 }
 
 #[test]
 #[ignore = "make chaos MINUTES=20"]
 fn relaxed_mode() -> Result<()> {
-    short(test_name!(), Shape::Relaxed, true)
+    short(test_name!(), Shape::Relaxed)
 }
 
 #[test]
 #[ignore = "make chaos MINUTES=20"]
 fn three_nodes() -> Result<()> {
-    short(test_name!(), Shape::Three, false)
+    short(test_name!(), Shape::Three)
 }
 
 #[test]
 #[ignore = "make chaos MINUTES=20"]
 fn two_sites() -> Result<()> {
-    short(test_name!(), Shape::TwoSites, true)
+    short(test_name!(), Shape::TwoSites)
 }
