@@ -71,15 +71,18 @@ impl SyncWaits {
         if now < *since + FENCED_TIMEOUTS * Millis::from(gate.election_timeout.load(SeqCst)) {
             return;
         }
+        // A background worker has no client, and PostgreSQL might never start it again.
+        let has_client = |pid: &i32| backends::worker_type(*pid).is_none();
         let mut waiting = backends::sessions().waiting;
-        waiting.retain(|pid| !released.contains(pid));
+        waiting.retain(|pid| has_client(pid) && !released.contains(pid));
         if !waiting.is_empty() {
             pgrx::log!(
                 "biha: disconnecting the clients of {} commits that wait for standbys, because this node has no quorum",
                 waiting.len()
             );
         }
-        waiting.iter().copied().chain(backends::waiting_for_locks()).for_each(backends::cancel);
+        let blocked = backends::waiting_for_locks().into_iter().filter(has_client);
+        waiting.iter().copied().chain(blocked).for_each(backends::cancel);
         released.extend(waiting);
     }
 }

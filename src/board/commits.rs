@@ -38,7 +38,12 @@ pub struct Commits {
     pub throttled_ms: AtomicU64,
     /// When the oldest commit that waits long began to wait, and when that wait was last observed (CLOCK_BOOTTIME ms).
     long_wait: [AtomicU64; 2],
+    /// When a commit last began with `synchronous_commit = remote_apply` (CLOCK_BOOTTIME ms); 0 if none has.
+    remote_apply_at: AtomicU64,
 }
+
+/// After a commit with `remote_apply`, further ones are expected for so many ms.
+const REMOTE_APPLY_EXPECTED: Millis = 60_000;
 
 /// A commit that has waited for other nodes for so many ms is reported, and the report lasts as long.
 const LONG_WAIT: Millis = 3000;
@@ -53,6 +58,18 @@ impl Commits {
             }
             self.long_wait[1].store(now, Relaxed);
         }
+    }
+
+    /// To be called before a commit that waits until standbys have replayed it.
+    pub fn note_remote_apply(&self) {
+        self.remote_apply_at.store(clock::boottime(), Relaxed);
+    }
+
+    /// Whether a session uses `remote_apply`, which it may have from its role, its database or its own `SET`.
+    pub fn uses_remote_apply(&self) -> bool {
+        let at = self.remote_apply_at.load(Relaxed);
+        let since = self.long_wait().map_or_else(clock::boottime, |wait| wait.start);
+        at > 0 && since < at + REMOTE_APPLY_EXPECTED
     }
 
     /// The period for which commits are known to have waited, if that period has just ended or continues.

@@ -40,7 +40,7 @@ impl Controller {
             replay: lifecycle::held_replay().unwrap_or(read.replay),
             sync_flushed: synced,
             counts_former_standbys: counts_others,
-            commits_await_replay: xact::commits_await_replay(),
+            commits_await_replay: xact::commits_await_replay() || board::commits().uses_remote_apply(),
             ..read
         };
         self.tell_server(server);

@@ -42,7 +42,8 @@ pub fn first_needed(requested: Position, source_timeline: Timeline) -> Lsn {
 fn provide_beginning(requested: Position, replayed: Position) -> io::Result<bool> {
     // A file is written in order, so it has all earlier WAL if it has the last record. Replay may have read another timeline's file.
     let reader = WalReader::new(Files::of_server(DIR), history::read(replayed.timeline)?);
-    if reader.and_then(|mut reader| reader.seek(replayed.lsn)).is_none() {
+    let Some(mut reader) = reader else { return Ok(false) };
+    if reader.seek(replayed.lsn).is_none() {
         return Ok(false);
     }
     if requested.timeline == replayed.timeline {
@@ -55,6 +56,10 @@ fn provide_beginning(requested: Position, replayed: Position) -> io::Result<bool
         history::contains(&chain, replayed) && chain.last().is_some_and(|entry| entry.fork == replayed.lsn);
     // Nothing is known about a file that an earlier stream has left.
     if !forks_here || directory.join(&name).try_exists()? {
+        return Ok(false);
+    }
+    // The file may have been damaged since its replay.
+    if !reader.is_valid(requested.lsn..replayed.lsn) {
         return Ok(false);
     }
     let mut content = vec![0; usize::try_from(size.offset(replayed.lsn)).map_err(io::Error::other)?];

@@ -167,12 +167,32 @@ impl Settings {
         self.level_origin = LevelOrigin::Default;
     }
 
-    /// Whether the cluster has the default level because nobody has chosen what commits wait for. A leader of version 0.7.0 changes
-    /// the level without changing its origin.
+    /// Whether the cluster has the default level because nobody has chosen what commits wait for.
     pub fn has_default_level(&self) -> bool {
+        self.is_based_on_default() && self.sync_standbys_min == 0
+    }
+
+    /// A leader of version 0.7.0 changes the level without changing its origin.
+    fn is_based_on_default(&self) -> bool {
         self.level_origin == LevelOrigin::Default
             && self.durability == Durability { level: Level::Node, standbys_overridden: false }
-            && self.sync_standbys_min == 0
+    }
+
+    /// Sets `sync_sites`. The relaxed mode of the default level would also continue without the other sites, so it is suspended for as
+    /// long as commits wait for any.
+    pub fn choose_sync_sites(&mut self, count: u32) {
+        if self.is_based_on_default() && (count == 0) != (self.sync_sites == 0) {
+            self.sync_standbys_min = if count == 0 { 0 } else { -1 };
+        }
+        (self.sync_sites, self.sync_sites_now) = (count, count);
+    }
+
+    /// Sets `sync_standbys_min`. No later change of another setting overrules that choice.
+    pub(crate) fn choose_sync_standbys_min(&mut self, min: i32) {
+        if self.level_origin == LevelOrigin::Default {
+            self.level_origin = LevelOrigin::Operator;
+        }
+        self.sync_standbys_min = min;
     }
 
     /// Whether these settings of a version before 0.8.0 are asynchronous for lack of a choice. Those versions do not record whether

@@ -142,10 +142,8 @@ pub fn end() {
     // COMMIT PREPARED waits for standbys inside a transaction, and `transaction_timeout` must not end the session for that.
     compat::forget_transaction_timeout();
     // A timeout of the statement that has just committed must not cancel the next one.
-    if TIMED_OUT.swap(false, SeqCst) && !xact::forget_timeouts() {
-        signal::raise(SIGINT);
-    }
-    if held_back & 1 << SIGINT != 0 {
+    let has_timed_out = TIMED_OUT.swap(false, SeqCst) && !xact::forget_timeouts();
+    if has_timed_out || held_back & 1 << SIGINT != 0 {
         CANCELED_STATEMENT.store(xact::statement_timestamp(), Relaxed);
     }
     if held_back & 1 << SIGTERM != 0 {
@@ -158,6 +156,9 @@ pub fn end() {
 fn hold_signals() {
     if GUARDED.swap(true, Relaxed) {
         return;
+    }
+    if xact::commits_await_replay() {
+        board::commits().note_remote_apply();
     }
     // A procedure that commits in a loop spends most of its time guarded. So a cancel takes effect before its next commit.
     let canceled = CANCELED_STATEMENT.swap(0, Relaxed);

@@ -152,7 +152,7 @@ impl Setting {
     /// Whether this change says what commits wait for without naming a level. It then replaces the default level, whose relaxed mode
     /// would weaken it.
     pub fn replaces_default_level(&self) -> bool {
-        matches!(self, Setting::SyncStandbys(_) | Setting::SyncSites(1..) | Setting::MaxLoss(Some(_), _))
+        matches!(self, Setting::SyncStandbys(_) | Setting::MaxLoss(Some(_), _))
     }
 }
 
@@ -176,11 +176,11 @@ impl Settings {
             Setting::Encryption(encryption) => self.encryption = encryption,
             Setting::MaxLoss(max_loss, when) => self.choose_max_loss(max_loss, when),
             Setting::MaxReplayLag(bound) => self.max_replay_lag = bound,
-            Setting::SyncStandbysMin(min) => self.sync_standbys_min = min,
+            Setting::SyncStandbysMin(min) => self.choose_sync_standbys_min(min),
             Setting::Lossless(lossless) => self.lossless = lossless,
             Setting::ServiceMode(on) => self.service_mode = on,
             Setting::VotingSite(site) => self.voting_site = site,
-            Setting::SyncSites(count) => (self.sync_sites, self.sync_sites_now) = (count, count),
+            Setting::SyncSites(count) => self.choose_sync_sites(count),
         }
     }
 

@@ -51,7 +51,12 @@ pub fn measure(times: usize, wanted: impl Fn(&str) -> bool) -> Result<Vec<Figure
             for (((name, ..), reference), series) in cases.into_iter().zip(references).zip(defaults) {
                 let target = Target::AtMost(FACTOR * median(&reference)?);
                 let asynchronous = format!("{name}, asynchronous");
-                figures.push(Figure { name: asynchronous, unit: "ms", target: Target::Reference, series: reference });
+                figures.push(Figure {
+                    name: asynchronous,
+                    unit: "ms",
+                    target: Target::Reference,
+                    series: reference,
+                });
                 figures.push(Figure { name, unit: "ms", target, series });
             }
         }
@@ -61,7 +66,8 @@ pub fn measure(times: usize, wanted: impl Fn(&str) -> bool) -> Result<Vec<Figure
 
 fn start(builder: Builder, rate: Option<u64>, archives: bool) -> Result<Cluster> {
     let network = if rate.is_some() { Network::Namespaces } else { Network::Loopback };
-    let cluster = builder.network(network).setting("archive_mode", if archives { "on" } else { "off" }).start()?;
+    let cluster =
+        builder.network(network).setting("archive_mode", if archives { "on" } else { "off" }).start()?;
     let archive = cluster.directory.join("archive");
     make_directory(&archive)?;
     for node in cluster.nodes() {

@@ -1,6 +1,6 @@
 //! With default settings no acknowledged commit is lost, and writes resume without an operator while most members run.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::{Node, StopMode};
@@ -112,6 +112,31 @@ fn a_hung_wal_receiver_does_not_prevent_the_failover() {
         wait_commit(cluster.wait_leader_other_than(leader.id, LONG_ENOUGH)?)?;
         leader.start()?;
         expect_no_loss(&judge(cluster, &oracle.stop()?)?)
+    });
+}
+
+#[test]
+fn a_hung_receiver_of_a_referee_is_replaced() {
+    run(test_name!(), Cluster::builder().nodes(2).referee_with_wal(), &fault_lines(), |cluster, _| {
+        let leader = cluster.node(1);
+        let referee = cluster.servers().find(|server| server.id == 3).context("no referee")?;
+        cluster.node(2).stop(StopMode::Fast)?;
+        wait_commit(leader)?;
+        process::signal(wait_process(referee, "pg_receivewal", LONG_ENOUGH)?.pid, Signal::STOP)?;
+        wait_commit(leader)?;
+        referee.wait_log(0, "ending pg_receivewal", LONG_ENOUGH)?;
+        cluster.node(2).start()?;
+        cluster.settle().map(drop)
+    });
+}
+
+#[test]
+fn a_session_with_remote_apply_does_not_wait_for_a_referee() {
+    run(test_name!(), Cluster::builder().nodes(2).referee_with_wal(), &fault_lines(), |cluster, _| {
+        cluster.node(2).stop(StopMode::Fast)?;
+        cluster.node(1).query("SET LOCAL synchronous_commit = remote_apply; CREATE TABLE t ()")?;
+        cluster.node(2).start()?;
+        cluster.settle().map(drop)
     });
 }
 

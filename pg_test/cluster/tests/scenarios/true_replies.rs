@@ -33,6 +33,24 @@ fn a_cancel_during_the_wait_fails_no_commit() {
     });
 }
 
+#[test]
+fn a_timeout_during_the_last_wait_of_a_procedure_fails_no_commit() {
+    run(test_name!(), Cluster::builder().sync_standbys(1), &fault_lines(), |cluster, _| {
+        let leader = cluster.leader()?;
+        leader.query("CREATE TABLE t (n int)")?;
+        let senders = leader.freeze_walsenders()?;
+        let call = "DO 'BEGIN INSERT INTO t VALUES (1); COMMIT; END'";
+        let pending = Pending::start(leader, "SET statement_timeout = '3s'", call)?;
+        let overdue = format!(
+            "SELECT now() - query_start > '3.5s' FROM pg_stat_activity WHERE pid = {}",
+            waiting_pid(leader)?
+        );
+        leader.wait_value("the timeout", &overdue, "t", LONG_ENOUGH)?;
+        thaw(&senders)?;
+        pending.answer().map(drop)
+    });
+}
+
 /// When the followers confirm the client's record, the leader has written more WAL, which they do not get.
 #[test]
 fn a_two_phase_commit_waits_only_for_its_own_record() {

@@ -8,7 +8,7 @@ mod removed;
 use std::fs::{self, File};
 use std::process::Stdio;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use biha_core::standby::REFUSAL_TIMEOUT;
 use biha_core::wal::Flushed;
@@ -167,6 +167,25 @@ impl RefereeWal {
         self.program.take_if(is_outdated).into_iter().for_each(Program::end_gently);
     }
 
+    /// Ends a program that has written nothing for long, although the leader has more WAL. pg_receivewal has no timeout of its own.
+    fn end_hung_program(&mut self, status: &board::Status) {
+        let Some(program) = &mut self.program else { return };
+        let leader = status.members.iter().find(|member| Some(member.id) == self.leader);
+        // The received WAL is counted in complete records. A flush ends within a record only at the end of a page.
+        let flushed = leader.and_then(|member| member.position).filter(|end| end.lsn.0 % xlog::PAGE != 0);
+        if !self.end.zip(flushed).is_some_and(|(own, flushed)| own.lsn < flushed.lsn) {
+            program.stall = None;
+            return;
+        }
+        let modified = self.wal.modified();
+        program.stall.take_if(|(_, before)| *before != modified);
+        let (since, _) = program.stall.get_or_insert((Instant::now(), modified));
+        if since.elapsed() > Duration::from_millis(status.config.settings.stall_timeout()) {
+            log!("ending pg_receivewal, because it has written no WAL for {} s", since.elapsed().as_secs());
+            self.program = None;
+        }
+    }
+
     /// Requests the stream again after it has ended.
     fn start_again(&mut self, leader: NodeId) -> Result<(), Diagnostic> {
         let program = self.program.take();
@@ -224,6 +243,7 @@ impl RefereeWal {
     /// removes WAL that nobody needs.
     pub fn maintain(&mut self, status: &board::Status) {
         self.renew_connection();
+        self.end_hung_program(status);
         if let Some(leader) = self.leader
             && !self.is_running()
             && (self.started_at.elapsed() > RETRY || !self.has_compared)
@@ -321,6 +341,8 @@ struct Program {
     streams_since: Option<Instant>,
     /// The leader has accepted its request.
     has_streamed: bool,
+    /// Since when it lacks WAL and has written none, and the modification time that the files had then.
+    stall: Option<(Instant, Option<SystemTime>)>,
 }
 
 impl Program {
@@ -332,7 +354,7 @@ impl Program {
         command.args(["-S", &guc::node_id().server_name(), "-d", &conninfo]);
         command.stdout(Stdio::null()).stderr(File::create(paths::RECEIVE_LOG).map_err(could_not)?);
         let child = OwnedChild::start(&mut command).map_err(could_not)?;
-        Ok(Program { child, conninfo, streams_since: None, has_streamed: false })
+        Ok(Program { child, conninfo, streams_since: None, has_streamed: false, stall: None })
     }
 
     fn is_running(&mut self) -> bool {

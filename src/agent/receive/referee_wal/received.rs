@@ -9,6 +9,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use biha_core::wal::retention::{self, Cut, Trim};
 use biha_core::wal::{SegmentName, SegmentSize};
@@ -37,6 +38,12 @@ impl ReceivedWal {
 
     pub fn directory(&self) -> &Path {
         &self.directory
+    }
+
+    /// When any of the files was last written.
+    pub fn modified(&self) -> Option<SystemTime> {
+        let files = fs::read_dir(&self.directory).ok()?;
+        files.filter_map(|file| file.and_then(|file| file.metadata()?.modified()).ok()).max()
     }
 
     /// Where the valid WAL ends.

@@ -36,7 +36,12 @@ impl Node {
         let is_back = |id: &NodeId| self.is_caught_up(*id) && self.can_confirm(*id);
         let back = self.config.wal_voters().filter(is_back).count().min(full);
         if left < count && min.is_some_and(|min| left >= min) {
-            self.relax(left, &missing);
+            // If the standbys answer and get no WAL, the fault may be the leader's. It could not be replaced after a commit without them.
+            let since = missing.iter().map(|id| leader.last_streamed(*id)).max();
+            let have_stalled = missing.iter().all(|id| self.is_stalled_standby(*id));
+            if !have_stalled || !since.is_some_and(|since| self.may_be_replaced(since)) {
+                self.relax(left, &missing);
+            }
         } else if back > count {
             let mut config = self.config.clone();
             config.settings.relax_to(back as u32);

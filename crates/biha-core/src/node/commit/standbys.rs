@@ -51,7 +51,7 @@ impl Node {
     }
 
     /// Has this standby not worked for an election timeout, or has it said that it stops?
-    fn is_stalled_standby(&self, id: NodeId) -> bool {
+    pub(in crate::node) fn is_stalled_standby(&self, id: NodeId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         id != self.hard.node && self.now >= leader.last_streamed(id) + self.election_timeout()
     }

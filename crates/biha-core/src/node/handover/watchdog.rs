@@ -24,6 +24,10 @@ const BACKOFF_DOUBLINGS: u8 = 4;
 const STABLE_TENURE: Millis = 600_000;
 /// The port may have been open until the heartbeat after the last report that it answers. Commits are noticed up to this many ms late.
 const PORT_CHECK_MARGIN: Millis = 500;
+/// A member may report for this many ms that a port answers, after it has ceased to.
+const PORT_REPORT_AGE: Millis = 3500;
+/// With the default of `biha.watchdog_timeout`, a fault fails the probe within this many ms.
+const PROBE_VERDICT_TIME: Millis = 10_000;
 
 /// What a node knows of its own probe and of the other members' probes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -302,6 +306,20 @@ impl Node {
         } else if stuck_since.is_some_and(|since| now >= since + self.election_timeout()) {
             self.resign(&format!("{cause}, and no follower took over"), Goodbye::Fault);
         }
+    }
+
+    /// May the watchdog still replace this leader because of a fault that began at `since`? That is ruled out once its own probe passes
+    /// and a later check has reached its port.
+    pub(in crate::node) fn may_be_replaced(&self, since: Millis) -> bool {
+        let (Role::Leader(leader), Some(own)) = (&self.role, &self.probes.own) else { return false };
+        let is_cleared = own.passes
+            && own.failure.is_none()
+            && self.disk_sick_since.is_none()
+            && leader.watch.reached_at >= since + PORT_REPORT_AGE;
+        !is_cleared
+            && self.now < since + PROBE_VERDICT_TIME + self.election_timeout()
+            && !self.in_service_mode()
+            && self.others_can_take_over()
     }
 
     /// Is this member known to be free of the leader's failure, and of any other?

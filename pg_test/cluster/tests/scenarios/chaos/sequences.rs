@@ -1,6 +1,7 @@
 //! A sample of the sequences of two faults and one operation that the simulation `resumption` enumerates. The forecast of each fault must be
 //! right, no operation may stop commits, and the printed remedy must end an outage. `SEED=` and `SEQUENCES=` change the sample.
 
+use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -8,6 +9,7 @@ use biha_cluster_tests::client::query;
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
+use biha_cluster_tests::provision::magic_file;
 use biha_cluster_tests::random::Random;
 use biha_cluster_tests::run::output;
 use biha_cluster_tests::scenario::{judge, run};
@@ -88,7 +90,8 @@ impl Sequence {
         let mut ids: Vec<u32> = (1..=shape.members()).collect();
         random.shuffle(&mut ids);
         let (first, second) = (ids[0], ids[1]);
-        let faults = [[Fault::Killed(first), Fault::Stopped(second)], [Fault::Stopped(first), Fault::Killed(second)]];
+        let faults =
+            [[Fault::Killed(first), Fault::Stopped(second)], [Fault::Stopped(first), Fault::Killed(second)]];
         let operations = [
             Operation::Start(first),
             Operation::Start(second),
@@ -116,7 +119,12 @@ fn running_nodes(cluster: &Cluster) -> impl Iterator<Item = &Node> {
 /// Returns the node that has acknowledged a commit.
 fn commit(cluster: &Cluster) -> Result<&Node> {
     let leader = cluster.leader()?;
-    query(&leader.address, "postgres", "SELECT txid_current(), pg_logical_emit_message(true, '', '')", OUTAGE)?;
+    query(
+        &leader.address,
+        "postgres",
+        "SELECT txid_current(), pg_logical_emit_message(true, '', '')",
+        OUTAGE,
+    )?;
     Ok(leader)
 }
 
@@ -151,7 +159,8 @@ fn operate(cluster: &mut Cluster, operation: Operation, writes: bool) -> Result<
     }
     let Ok(leader) = cluster.leader() else { return Ok(()) };
     // Any operation may be refused, but a refusal must change nothing.
-    let succeeds = |words: &[&str]| output(&mut bihactl_for(cluster, leader, words)).map(|ended| ended.status.success());
+    let succeeds =
+        |words: &[&str]| output(&mut bihactl_for(cluster, leader, words)).map(|ended| ended.status.success());
     match operation {
         Operation::Remove(id) if cluster.nodes().iter().any(|node| node.id == id) => {
             let is_removed = succeeds(&["remove", "--id", &id.to_string()])?;
@@ -168,7 +177,10 @@ fn operate(cluster: &mut Cluster, operation: Operation, writes: bool) -> Result<
             }
         }
         // Without a quorum no node can be added.
-        _ if writes => drop(cluster.add_node()?),
+        _ if writes => {
+            fs::write(magic_file(&cluster.directory), leader.biha_value("SELECT biha.get_magic_string()")?)?;
+            cluster.add_node()?;
+        }
         _ => {}
     }
     Ok(())
@@ -182,7 +194,8 @@ fn apply_remedy(cluster: &Cluster) -> Result<()> {
     if let Some((_, setting)) = printed.split_once("bihactl settings set ") {
         return expect_exit(cluster, node, &["settings", "set", setting.trim()], 0).map(drop);
     }
-    let (_, named) = printed.split_once("Start node ").with_context(|| format!("no usable remedy: {printed}"))?;
+    let (_, named) =
+        printed.split_once("Start node ").with_context(|| format!("no usable remedy: {printed}"))?;
     let words = named.split([' ', ',']).filter(|word| !["", "and"].contains(word));
     words.map_while(|word| word.parse().ok()).try_for_each(|id| member(cluster, id)?.start_if_down())
 }
@@ -191,11 +204,16 @@ fn play(cluster: &mut Cluster, sequence: Sequence) -> Result<()> {
     let mut level = "node";
     if let Shape::Sites = sequence.shape {
         level = "site";
-        cluster.servers().zip(["a", "a", "b", "b", "c"]).try_for_each(|(server, site)| server.set("biha.site", site))?;
+        cluster
+            .servers()
+            .zip(["a", "a", "b", "b", "c"])
+            .try_for_each(|(server, site)| server.set("biha.site", site))?;
         let placed = "SELECT bool_and(site IS NOT NULL) FROM biha.status_v";
         cluster.node(1).wait_biha_value("the sites of all members", placed, "t", LONG_ENOUGH)?;
     }
-    cluster.settle()?.biha(&format!("SELECT biha.set_durability('{level}', '{}')", sequence.when_unavailable))?;
+    cluster
+        .settle()?
+        .biha(&format!("SELECT biha.set_durability('{level}', '{}')", sequence.when_unavailable))?;
     cluster.settle()?;
     let oracle = Oracle::start(cluster, Load::default())?;
 

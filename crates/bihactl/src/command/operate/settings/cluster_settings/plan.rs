@@ -94,12 +94,19 @@ fn queues(config: &ClusterConfig, wanted: &Wanted) -> Result<Vec<VecDeque<Step>>
     Ok(alone(single).chain([commits]).chain(alone(last)).collect())
 }
 
+fn replaces_default_level(now: &Settings, wanted: &Wanted) -> bool {
+    now.has_default_level() && wanted.of_cluster.values().flatten().any(Setting::replaces_default_level)
+}
+
 /// As its function does, a level or a bound ends the overrides that are not named with it.
 fn wanted_commits(now: &Settings, wanted: &Wanted) -> Result<ChosenCommits, Diagnostic> {
-    let mut goal = ChosenCommits::of(now);
-    if now.has_default_level() && wanted.of_cluster.values().flatten().any(Setting::replaces_default_level) {
-        goal = ChosenCommits::of(&Settings::default());
+    let mut base = if replaces_default_level(now, wanted) { Settings::default() } else { now.clone() };
+    match wanted.of_cluster.get(SYNC_SITES) {
+        Some(Some(Setting::SyncSites(count))) => base.choose_sync_sites(*count),
+        Some(_) => base.choose_sync_sites(0),
+        None => {}
     }
+    let mut goal = ChosenCommits::of(&base);
     if let Some(&Some(Setting::Durability(level, when))) = wanted.of_cluster.get(DURABILITY) {
         // Level `async` does not remove a bound.
         if level != Level::Async || goal.max_loss.is_none() {
@@ -161,12 +168,12 @@ fn commit_changes(now: &Settings, wanted: &Wanted) -> Result<Vec<Setting>, Diagn
     });
     // A named level must be recorded as chosen if the default would otherwise replace it, or be replaced by the other changes.
     let names_level = wanted.of_cluster.contains_key(DURABILITY);
-    let is_replaced = wanted.of_cluster.values().flatten().any(Setting::replaces_default_level);
     add(Setting::Durability(goal.level, goal.when), &|settings, now| {
-        if settings.has_default_level() && is_replaced {
+        if replaces_default_level(settings, wanted) {
             return goal.level != Level::Async || goal == ChosenCommits::of(&Settings::default());
         }
         names_level && settings.lacks_chosen_level() && goal == now
+            || names_level && settings.has_default_level() && goal.effective_sites() > 0
             || now.level != goal.level
             || goal.level != Level::Async && goal.standbys.is_none() && now.standbys.is_some()
     });
@@ -318,12 +325,25 @@ mod tests {
             "biha.durability = async",
             "biha.sync_standbys = 0",
             "biha.sync_standbys = 1",
-            "biha.sync_sites = 1",
             "biha.max_loss = 1MB",
             "biha.durability = 'node,continue'\nbiha.sync_standbys = 2",
+            "biha.durability = 'node,continue'\nbiha.sync_sites = 1",
+            "biha.durability = node\nbiha.sync_sites = 1",
         ] {
             assert_eq!(changed(&default, file).settings, changed(&cluster(3), file).settings, "{file}");
         }
+    }
+
+    #[test]
+    fn sync_sites_suspends_only_the_relaxed_mode_of_the_default_level() {
+        let mut default = cluster(3);
+        default.settings.apply_default_level();
+        default.derive_standbys();
+        let strict = changed(&default, "biha.sync_sites = 1");
+        assert_eq!((strict.settings.sync_standbys, strict.settings.sync_standbys_min), (1, -1));
+        assert_eq!(changed(&strict, "biha.sync_sites = 0").settings, default.settings);
+        let chosen = changed(&changed(&default, "biha.sync_standbys_min = -1"), "biha.sync_sites = 1");
+        assert_eq!(changed(&chosen, "biha.sync_sites = 0").settings.sync_standbys_min, -1);
     }
 
     #[test]
