@@ -85,6 +85,18 @@ fn a_lost_standby_is_replaced_while_commits_wait_for_it() {
 }
 
 #[test]
+fn a_lost_follower_is_replaced_after_it_has_lost_its_vote() {
+    run(test_name!(), Cluster::builder().nodes(2).referee(), &fault_lines(), |cluster, _| {
+        cluster.forget(2)?;
+        cluster.clear_away(2)?;
+        wait_commit(cluster.node(1))?;
+        cluster.add_node()?;
+        expect_exit(cluster, cluster.node(1), &["remove", "--id", "2"], 0)?;
+        wait_durability(cluster.settle()?, "node continue node")
+    });
+}
+
+#[test]
 fn a_new_leader_without_its_standby_names_the_cause_and_a_remedy() {
     run(test_name!(), Cluster::builder().nodes(2).referee(), &fault_lines(), |cluster, _| {
         let (old, new) = (cluster.node(1), cluster.node(2));

@@ -82,7 +82,10 @@ fn progress_of(view: &ClusterView) -> Vec<(i32, Option<String>, [Option<i64>; 2]
 
 /// The reason why this node has to wait, and what to do if the wait never ends.
 fn blocked_by(id: NodeId, view: &ClusterView, locked: bool) -> Option<(String, String)> {
-    let other = view.nodes.iter().find(|node| node.joining && node.node_id() != id);
+    // Relaxed mode takes the vote of a lost node, which the new node may be meant to replace.
+    let is_relaxed = view.sync_standbys_now.is_some_and(|now| now < view.sync_standbys);
+    let mut joining = view.nodes.iter().filter(|node| node.joining && (node.online || !is_relaxed));
+    let other = joining.find(|node| node.node_id() != id);
     if let Some(node) = other {
         let hint = format!(
             "If node {} is complete but stopped, start it; if it is no longer being added, on a member's host: {}",
