@@ -191,7 +191,7 @@ fn apply_remedy(cluster: &Cluster) -> Result<()> {
     let (node, remedy, command) = wait_remedy(cluster)?;
     let printed = format!("{remedy} {command}");
     eprintln!("    node {} advises: {printed}", node.id);
-    if let Some((_, setting)) = printed.split_once("bihactl settings set ") {
+    if let Some((_, setting)) = printed.rsplit_once("bihactl settings set ") {
         return expect_exit(cluster, node, &["settings", "set", setting.trim()], 0).map(drop);
     }
     let (_, named) =
