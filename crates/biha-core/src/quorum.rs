@@ -129,11 +129,17 @@ impl ClusterConfig {
         lowered.settings.relax_to(count);
         let without_vote = |id: &NodeId| {
             let mut config = lowered.clone();
-            config.members.entry(*id).and_modify(|member| member.joining = true);
+            config.suspend_vote(*id);
             config
         };
         let all = std::iter::once(lowered.clone()).chain(missing.iter().map(without_vote));
         all.filter(|new| !self.quorums_have_commits() || new.quorums_have_commits()).collect()
+    }
+
+    /// Takes the vote of a member that lacks commits in relaxed mode.
+    pub(crate) fn suspend_vote(&mut self, id: NodeId) {
+        self.members.entry(id).and_modify(|member| member.joining = true);
+        self.settings.former_voters.insert(id);
     }
 
     /// Must commits wait for standbys, and does biha enforce that? Not while a new cluster still has fewer

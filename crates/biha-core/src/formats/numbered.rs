@@ -78,6 +78,8 @@ const RESTORE: u16 = 30;
 const LEVEL_ORIGIN: u16 = 31;
 /// Field of [`Settings::vote_transfer_in`].
 const VOTE_TRANSFER_IN: u16 = 32;
+/// Field of [`Settings::former_voters`].
+const FORMER_VOTERS: u16 = 33;
 
 /// Encoded values by their numbers. A field that has its default value is left out.
 #[derive(Default, Serialize, Deserialize)]
@@ -104,6 +106,7 @@ impl Fields {
             .with(DURABILITY, &settings.durability)?
             .with(LEVEL_ORIGIN, &settings.level_origin)?
             .with(VOTE_TRANSFER_IN, &settings.vote_transfer_in)?
+            .with(FORMER_VOTERS, &settings.former_voters)?
             .with(SCHEDULE, &settings.schedule)?
             .with(ENCRYPTION, &settings.encryption)?
             .with(SWITCHOVER_FROM, &settings.switchover_from)?
@@ -116,6 +119,7 @@ impl Fields {
         settings.durability = self.take(DURABILITY)?;
         settings.level_origin = self.take(LEVEL_ORIGIN)?;
         settings.vote_transfer_in = self.take(VOTE_TRANSFER_IN)?;
+        settings.former_voters = self.take(FORMER_VOTERS)?;
         settings.schedule = self.take(SCHEDULE)?;
         settings.encryption = self.take(ENCRYPTION)?;
         settings.max_loss = self.take(MAX_LOSS)?;

@@ -176,6 +176,7 @@ impl From<&Settings> for SettingsV1 {
             durability: _,
             level_origin: _,
             vote_transfer_in: _,
+            former_voters: _,
             schedule: _,
             switchover_from: _,
             encryption: _,

@@ -313,6 +313,7 @@ impl Node {
         self.settle_change();
         self.settle_admission();
         self.adjust_sync_standbys();
+        self.restore_vote();
         self.adjust_to_durability();
         self.adjust_sync_sites();
         self.settle_sync_sites();

@@ -4,7 +4,7 @@ mod chosen_commits;
 pub mod setting_values;
 mod table;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -56,6 +56,8 @@ pub struct Settings {
     /// Equals the configuration's own version if the leader that made it may transfer a vote (`node/commit/vote_transfer.rs`). Any other
     /// value means nothing, so a leader that does not know this field revokes it with each change.
     pub vote_transfer_in: Option<ConfigVersion>,
+    /// The joining members whose votes relaxed mode has taken, as opposed to new members.
+    pub former_voters: BTreeSet<NodeId>,
     /// The switchover and the restart that are scheduled.
     pub schedule: Schedule,
     /// The scheduled switchover with this time is skipped unless this node leads.
@@ -92,6 +94,7 @@ impl Default for Settings {
             durability: Durability::default(),
             level_origin: LevelOrigin::default(),
             vote_transfer_in: None,
+            former_voters: BTreeSet::new(),
             schedule: Schedule::default(),
             switchover_from: None,
             encryption: Encryption::default(),

@@ -517,6 +517,7 @@ mod tests {
             // These are states.
             level_origin: crate::LevelOrigin::default(),
             vote_transfer_in: None,
+            former_voters: std::collections::BTreeSet::new(),
             sync_standbys_lowered_from: None,
             service_mode: false,
             sync_sites_now: 1,

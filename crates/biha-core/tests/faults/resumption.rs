@@ -1,5 +1,6 @@
 //! Commits resume without an operator if most members run and one of them has every acknowledged commit. This is checked for every
-//! shape of up to five members, every level, and every sequence of two faults and one operation. The forecast of each fault must be right.
+//! shape of up to five members, every level, and every sequence of two faults and one operation. If the operation starts a member, a
+//! third fault and another start follow. The forecast of each fault must be right.
 //!
 //! `CASE=text` runs only the sequences whose names begin so, and `SEED=1` prints their traces.
 
@@ -17,9 +18,10 @@ const NEW_NODE: NodeId = NodeId(9);
 const PACE: Millis = 250;
 
 #[derive(Clone, Copy, Debug)]
-enum Fault {
+enum Step {
     HostLost(NodeId),
     Stopped(NodeId),
+    Operation(Operation),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -130,29 +132,53 @@ fn operate(cluster: &mut Cluster, operation: Operation) {
     }
 }
 
-fn run(config: &ClusterConfig, faults: [Fault; 2], operation: Operation) -> Result<(), String> {
+fn run(config: &ClusterConfig, steps: &[Step]) -> Result<(), String> {
     let mut cluster = start(1, config, 0);
     cluster.checks.lossless = true;
     wait(&mut cluster, "all to follow", all_follow)?;
     let mut writes = expect_rule(&mut cluster, "the start")?;
-    for fault in faults {
-        let (Fault::HostLost(id) | Fault::Stopped(id)) = fault;
-        let forecast = forecast(&cluster, id).filter(|_| writes);
-        match fault {
-            Fault::HostLost(_) => cluster.kill_host(id),
-            Fault::Stopped(_) => cluster.stop(id),
+    for step in steps {
+        let mut expected = None;
+        match *step {
+            Step::HostLost(id) => {
+                expected = forecast(&cluster, id).filter(|_| writes);
+                cluster.kill_host(id);
+            }
+            Step::Stopped(id) => {
+                expected = forecast(&cluster, id).filter(|_| writes);
+                cluster.stop(id);
+            }
+            Step::Operation(operation) => operate(&mut cluster, operation),
         }
         cluster.run(PACE);
-        writes = expect_rule(&mut cluster, &format!("{fault:?}"))?;
-        if let Some(forecast) = forecast.filter(|forecast| forecast.writes != writes) {
-            return Err(format!("the forecast of {fault:?} is wrong: {}", forecast.text));
+        let must_write = writes && matches!(step, Step::Operation(_));
+        writes = expect_rule(&mut cluster, &format!("{step:?}"))?;
+        if must_write && !writes {
+            return Err(format!("{step:?} has stopped commits"));
+        }
+        if let Some(forecast) = expected.filter(|forecast| forecast.writes != writes) {
+            return Err(format!("the forecast of {step:?} is wrong: {}", forecast.text));
         }
     }
-    operate(&mut cluster, operation);
-    match expect_rule(&mut cluster, "the operation")? {
-        false if writes => Err("the operation has stopped commits".to_owned()),
-        _ => Ok(()),
+    Ok(())
+}
+
+/// The sequences in which these two members fail. `third` are the members that may fail after one of the two has returned.
+fn sequences(first: NodeId, second: NodeId, third: &[NodeId]) -> Vec<Vec<Step>> {
+    let start = |id| Step::Operation(Operation::Start(id));
+    let mut all = Vec::new();
+    for faults in
+        [[Step::HostLost(first), Step::Stopped(second)], [Step::Stopped(first), Step::HostLost(second)]]
+    {
+        let others = [Operation::Remove(first), Operation::Add, Operation::SwitchOver].map(Step::Operation);
+        for operation in others.into_iter().chain([start(first), start(second)]) {
+            all.push([&faults[..], &[operation]].concat());
+        }
+        for third in third.iter().filter(|id| **id != first) {
+            all.push([&faults[..], &[start(second), Step::HostLost(*third), start(first)]].concat());
+        }
     }
+    all
 }
 
 /// Runs all sequences, and reports all that fail. Followers beyond the second would only repeat the sequences of those.
@@ -167,27 +193,13 @@ fn enumerate(shapes: impl IntoIterator<Item = ClusterConfig>, level: Level) {
                 let mut config = shape.clone();
                 config.settings.choose_durability(level, when);
                 config.derive_standbys();
-                let operations = [
-                    Operation::Start(first),
-                    Operation::Start(second),
-                    Operation::Remove(first),
-                    Operation::Add,
-                    Operation::SwitchOver,
-                ];
-                for faults in [
-                    [Fault::HostLost(first), Fault::Stopped(second)],
-                    [Fault::Stopped(first), Fault::HostLost(second)],
-                ] {
-                    for operation in operations {
-                        let modes: Vec<Mode> = config.members.values().map(|member| member.mode).collect();
-                        let case = format!("{modes:?} {when:?} {faults:?} {operation:?}");
-                        if std::env::var("CASE").is_ok_and(|wanted| !case.starts_with(&wanted)) {
-                            continue;
-                        }
-                        failures.extend(
-                            run(&config, faults, operation).err().map(|why| format!("{case}: {why}")),
-                        );
+                let modes: Vec<Mode> = config.members.values().map(|member| member.mode).collect();
+                for steps in sequences(first, second, &ids) {
+                    let case = format!("{modes:?} {when:?} {steps:?}");
+                    if std::env::var("CASE").is_ok_and(|wanted| !case.starts_with(&wanted)) {
+                        continue;
                     }
+                    failures.extend(run(&config, &steps).err().map(|why| format!("{case}: {why}")));
                 }
             }
         }

@@ -78,6 +78,30 @@ impl Node {
         }
     }
 
+    /// Returns its vote to a member that has not caught up, once other standbys have all commits again. The member may be down, so the
+    /// quorum must not grow. With its vote, one of those standbys can be elected if the leader fails.
+    pub(in crate::node) fn restore_vote(&mut self) {
+        if !matches!(&self.role, Role::Leader(leader) if leader.is_free_to_change()) {
+            return;
+        }
+        let with_vote = |id: &NodeId| {
+            let mut config = self.config.clone();
+            config.members.get_mut(id).filter(|member| member.joining)?.joining = false;
+            config.derive_standbys();
+            let needs_no_more = config.nquorum() == self.config.nquorum()
+                && config.minnodes() == self.config.minnodes()
+                && config.settings.sync_standbys == self.config.settings.sync_standbys;
+            let is_safe = config.quorums_have_commits() && self.has_enough_standbys(&config);
+            (needs_no_more && is_safe).then_some((*id, config))
+        };
+        let Some((id, config)) = self.config.settings.former_voters.iter().find_map(with_vote) else {
+            return;
+        };
+        let cause = format!("node {id} votes again, because other standbys have all commits");
+        self.record_event(EventKind::Config, &cause, Vec::new());
+        self.start_change(None, config);
+    }
+
     /// Does every quorum of this configuration have what this leader inherited, whatever the standbys have? This node has
     /// all of it. So that is safe if no quorum can do without this node.
     fn keeps_inherited(&self, new: &ClusterConfig) -> bool {

@@ -118,7 +118,7 @@ impl Node {
     /// Records the transfer, and returns the configuration that results.
     fn transfer_vote(&mut self, absent: NodeId, substitute: NodeId) -> ClusterConfig {
         let mut config = self.config.clone();
-        config.members.entry(absent).and_modify(|member| member.joining = true);
+        config.suspend_vote(absent);
         config.members.entry(substitute).and_modify(|member| member.joining = false);
         config.settings.relax_to(0);
         let cause = format!(

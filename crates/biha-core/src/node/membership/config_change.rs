@@ -69,6 +69,10 @@ impl Node {
     pub(in crate::node) fn start_change(&mut self, origin: Option<Origin>, mut config: ClusterConfig) {
         config.version = self.next_version();
         config.stale_quorums |= self.config.disjoint_quorums();
+        config
+            .settings
+            .former_voters
+            .retain(|id| config.members.get(id).is_some_and(|member| member.joining));
         config.settings.vote_transfer_in = self.may_transfer_vote_in(&config).then_some(config.version);
         self.note_raised_sync_sites(&mut config);
         // If the new version allows two leaders, a quorum must know beforehand that it may come. Otherwise a
