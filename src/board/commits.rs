@@ -40,10 +40,12 @@ pub struct Commits {
     long_wait: [AtomicU64; 2],
     /// When a commit last began with `synchronous_commit = remote_apply` (CLOCK_BOOTTIME ms); 0 if none has.
     remote_apply_at: AtomicU64,
+    /// The same for a commit whose database or role has a default below `on`.
+    lowered_default_at: AtomicU64,
 }
 
-/// After a commit with `remote_apply`, further ones are expected for so many ms.
-const REMOTE_APPLY_EXPECTED: Millis = 60_000;
+/// After a commit with another `synchronous_commit` than the server's, further ones are expected for so many ms.
+const REPETITION_EXPECTED: Millis = 60_000;
 
 /// A commit that has waited for other nodes for so many ms is reported, and the report lasts as long.
 const LONG_WAIT: Millis = 3000;
@@ -69,7 +71,18 @@ impl Commits {
     pub fn uses_remote_apply(&self) -> bool {
         let at = self.remote_apply_at.load(Relaxed);
         let since = self.long_wait().map_or_else(clock::boottime, |wait| wait.start);
-        at > 0 && since < at + REMOTE_APPLY_EXPECTED
+        at > 0 && since < at + REPETITION_EXPECTED
+    }
+
+    /// To be called before a commit that waits for no standby, by the default of its database or role.
+    pub fn note_lowered_default(&self) {
+        self.lowered_default_at.store(clock::boottime(), Relaxed);
+    }
+
+    /// Whether such a default is in use. The controller cannot read the catalogs, and a session keeps a default that has been reset.
+    pub fn uses_lowered_default(&self) -> bool {
+        let at = self.lowered_default_at.load(Relaxed);
+        at > 0 && clock::boottime() < at + REPETITION_EXPECTED
     }
 
     /// The period for which commits are known to have waited, if that period has just ended or continues.

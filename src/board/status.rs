@@ -152,17 +152,19 @@ impl Status {
         Heard { id, state, position, confirms, is_slow: self.is_slow(id), standing: self.standing(id) }
     }
 
+    fn all_heard(&self) -> Vec<Heard> {
+        self.members.iter().map(|member| self.heard(member)).collect()
+    }
+
     /// The members whose loss would stop writes, each with the reason.
     pub fn indispensable(&self) -> Vec<(NodeId, String)> {
-        let heard: Vec<Heard> = self.members.iter().map(|member| self.heard(member)).collect();
-        let losses = self.config.losses(&heard, self.impairment);
+        let losses = self.config.losses(&self.all_heard(), self.impairment);
         losses.into_iter().filter(|(_, loss)| !loss.writes).map(|(id, loss)| (id, loss.text)).collect()
     }
 
     /// See [`biha_core::ClusterConfig::missing_standbys`].
     pub fn missing_standbys(&self) -> Option<biha_core::MissingStandbys> {
-        self.config
-            .missing_standbys(&self.members.iter().map(|member| self.heard(member)).collect::<Vec<_>>())
+        self.config.missing_standbys(&self.all_heard())
     }
 
     /// How long a failover would take now; `None` if no follower would take over and accept writes.

@@ -99,9 +99,10 @@ impl Controller {
         let overrules_default =
             config.settings.lossless == Lossless::Require || config.settings.max_loss.is_some();
         let waits = is_enforced || config.settings.sync_sites_now > 0;
+        let is_lowered = !xact::commits_synchronously() || board::commits().uses_lowered_default();
         let impairment = if only_copy.is_some() {
             only_copy
-        } else if waits && !overrules_default && !xact::commits_synchronously() {
+        } else if waits && !overrules_default && is_lowered {
             Some(Impairment::LoweredDefault)
         } else if view.raises_durability {
             Some(Impairment::CatchingUp)

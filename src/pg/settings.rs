@@ -145,6 +145,14 @@ pub fn is_individual(name: &CStr) -> bool {
     setting.is_some_and(|setting| setting.source >= pg_sys::GucSource::PGC_S_USER)
 }
 
+/// Whether this setting has its value from ALTER DATABASE or ALTER ROLE.
+pub fn is_from_catalog(name: &CStr) -> bool {
+    // SAFETY: the pointer is null, or leads to a record that stays valid until a setting is defined.
+    let setting = unsafe { compat::find_setting(name).as_ref() };
+    let sources = pg_sys::GucSource::PGC_S_GLOBAL..=pg_sys::GucSource::PGC_S_DATABASE_USER;
+    setting.is_some_and(|setting| sources.contains(&setting.source))
+}
+
 /// Whether every role may read this setting.
 pub fn is_public(name: &CStr) -> bool {
     // SAFETY: the name is NUL-terminated. For an unknown one the call returns 0.

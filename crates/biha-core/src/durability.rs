@@ -52,7 +52,7 @@ pub enum LevelOrigin {
 /// Why commits are less durable than the configuration says. Only the leader can tell, and it informs the other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Impairment {
-    /// The leader's default of `synchronous_commit` does not wait for standbys.
+    /// The default of `synchronous_commit` for the leader, a database or a role does not wait for standbys.
     LoweredDefault,
     /// A referee has removed acknowledged commits that no follower has received.
     OnlyCopy,
@@ -67,7 +67,7 @@ impl Impairment {
     pub fn reason(self) -> &'static str {
         match self {
             Impairment::LoweredDefault => {
-                "the leader's synchronous_commit is below on, so commits wait for no standby"
+                "synchronous_commit is below on for the leader, a database or a role, so their commits wait for no standby"
             }
             Impairment::OnlyCopy => {
                 "a referee has removed WAL that no follower has received, so only the leader has those commits"

@@ -237,10 +237,9 @@ impl Cluster {
             }
         } else if voters < self.nquorum {
             let mut reason = format!(": {voters} of the {} required voters are online", self.nquorum);
-            let is_behind = |member: &&Member| member.is_online && member.is_joining && member.has_data;
-            if let Some(member) = self.members.iter().find(is_behind) {
-                reason
-                    .push_str(&format!(", and node {} has no vote, because it may lack commits", member.id));
+            if let Some(member) = self.members.iter().find(|member| member.is_online && member.is_joining) {
+                let why = if member.has_data { ", because it may lack commits" } else { "" };
+                reason.push_str(&format!(", and node {} has no vote{why}", member.id));
             }
             problem(
                 &reason,
@@ -397,8 +396,12 @@ impl Cluster {
                 "Add or start followers with a vote, and keep nquorum a majority.",
             )),
             _ if verdict.impairment == Some(Impairment::LoweredDefault) => Some(
-                problem("level", &verdict.text, "Set synchronous_commit to on. To overrule it instead")
-                    .with_command("bihactl settings set biha.lossless=require"),
+                problem(
+                    "level",
+                    &verdict.text,
+                    "Set synchronous_commit to on, also for databases and roles. To overrule it instead",
+                )
+                .with_command("bihactl settings set biha.lossless=require"),
             ),
             _ if is_single && verdict.level == Level::Node => None,
             _ => (verdict.in_force < verdict.level).then(|| {

@@ -15,7 +15,7 @@ use libc::{SIGINT, SIGTERM, c_int, c_void, siginfo_t};
 
 use crate::board;
 use crate::pg::signal::{self, Previous};
-use crate::pg::{backends, client, compat, interrupts, postmaster, process, walsender, xact};
+use crate::pg::{backends, client, compat, interrupts, postmaster, process, settings, walsender, xact};
 
 /// The signals that end PostgreSQL's wait for standbys: cancel and termination.
 const HELD_SIGNALS: [c_int; 2] = [SIGINT, SIGTERM];
@@ -70,6 +70,9 @@ pub fn begin() {
             // These workers never wait for standbys, and acknowledge nothing to a client.
             if !process::is_maintenance_worker() {
                 board::commits().lowered.fetch_add(1, Relaxed);
+                if settings::is_from_catalog(c"synchronous_commit") {
+                    board::commits().note_lowered_default();
+                }
             }
             return;
         }

@@ -173,3 +173,44 @@ fn a_lowered_default_of_synchronous_commit_is_reported_on_every_node() {
         Ok(())
     });
 }
+
+#[test]
+fn a_lowered_default_of_a_database_or_role_is_reported_and_a_sessions_choice_is_counted() {
+    run(test_name!(), Cluster::builder(), &fault_lines(), |cluster, _| {
+        let (leader, follower) = (cluster.node(1), cluster.node(2));
+        leader.query("SET synchronous_commit = local; CREATE TABLE t (n int)")?;
+        let is_counted = "SELECT bool_and(lossless_why LIKE '%asked for less%') FROM biha.config()";
+        follower.wait_biha_value("the count", is_counted, "t", LONG_ENOUGH)?;
+        ensure!(follower.biha_value(DURABILITY)? == "node continue node", "one session has ended the level");
+
+        leader.query("ALTER DATABASE postgres SET synchronous_commit = off")?;
+        Session::open(&leader.address, "postgres", LONG_ENOUGH)?.query("INSERT INTO t VALUES (1)")?;
+        for node in cluster.nodes() {
+            wait_durability(node, "node continue async")?;
+        }
+        leader.biha_value("SELECT biha.set_lossless('require')")?;
+        wait_durability(follower, "node continue node")
+    });
+}
+
+#[test]
+fn a_member_that_is_down_votes_again_when_another_standby_has_all_commits() {
+    run(test_name!(), Cluster::builder(), &fault_lines(), |cluster, _| {
+        let [leader, follower, absent] = [1, 2, 3].map(|id| cluster.node(id));
+        let oracle = Oracle::start(cluster, Load::default())?;
+        absent.stop(StopMode::Fast)?;
+        let receiver = wait_process(follower, "walreceiver", LONG_ENOUGH)?.pid;
+        process::signal(receiver, Signal::STOP)?;
+        let joining = "SELECT count(*) FROM biha.config() WHERE joining";
+        follower.wait_biha_value("the loss of the vote", joining, "1", LONG_ENOUGH)?;
+        oracle.wait_acks(20, LONG_ENOUGH)?;
+        process::signal(receiver, Signal::CONT)?;
+        follower.wait_biha_value("the return of the vote", joining, "0", LONG_ENOUGH)?;
+        leader.kill_all()?;
+        absent.start()?;
+        oracle.wait_acks(20, LONG_ENOUGH)?;
+        leader.start()?;
+        cluster.settle()?;
+        expect_no_loss(&judge(cluster, &oracle.stop()?)?)
+    });
+}
