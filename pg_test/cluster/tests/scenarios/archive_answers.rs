@@ -17,6 +17,11 @@ use crate::common::{LONG_ENOUGH, base_backup, expect_exit, failover_lines, fault
 use crate::owed_wal::wait_subjects;
 
 const UNCONFIRMED: &str = "SELECT current_setting('biha.backup_state')::json ->> 'unconfirmed_files'";
+const UNBROKEN_SINCE: &str = "SELECT current_setting('biha.backup_state')::json ->> 'unbroken_since'";
+
+fn wait_unconfirmed(leader: &Node) -> Result<()> {
+    leader.wait_value("unconfirmed files", &format!("SELECT ({UNCONFIRMED}) <> '0'"), "t", LONG_ENOUGH)
+}
 
 fn write_file(leader: &Node) -> Result<String> {
     leader.query("INSERT INTO t SELECT generate_series(1, 100)")?;
@@ -119,6 +124,13 @@ fn dropping(archive: &Archive) -> Builder {
 
 /// Completes four files during an outage, and has those with these indexes dropped.
 fn outage(leader: &Node, archive: &Archive, dropped: &[usize]) -> Result<Vec<String>> {
+    // The leader says nothing about files from before its first look at the archive.
+    leader.wait_value(
+        "the unbroken period",
+        &format!("SELECT ({UNBROKEN_SINCE}) IS NOT NULL"),
+        "t",
+        LONG_ENOUGH,
+    )?;
     archive.wait_for(&finish_file(leader)?)?;
     leader.wait_value("the report", "SHOW biha.archive_behind", "0", LONG_ENOUGH)?;
     let failures = leader.value("SELECT failed_count FROM pg_stat_archiver")?;
@@ -146,8 +158,9 @@ fn files_that_were_archived_after_an_outage_are_confirmed() {
     lines.push(expect("WARNING:  the archive has a gap: it lacks", "the tool has dropped files"));
     run(test_name!(), dropping(&archive), &lines, |cluster, _| {
         let leader = cluster.settle()?;
-        let since = || leader.value("SELECT current_setting('biha.backup_state')::json ->> 'unbroken_since'");
+        let since = || leader.value(UNBROKEN_SINCE);
         outage(leader, &archive, &[])?;
+        wait_unconfirmed(leader)?;
         let (before, said) = (since()?, expect_exit(cluster, leader, &["status"], 0)?);
         ensure!(said.contains("WAL files are unconfirmed"), "{said}");
         leader.prepend("postgresql.conf", &format!("restore_command = '{}'\n", archive.restore_command()))?;
@@ -171,7 +184,7 @@ fn unconfirmed_files_that_have_expired_are_no_gap() {
     run(test_name!(), dropping(&archive), &[failover_lines(), REFUSED.to_vec()].concat(), |cluster, _| {
         let leader = cluster.settle()?;
         let files = outage(leader, &archive, &[])?;
-        ensure!(leader.value(UNCONFIRMED)? != "0", "no file is unconfirmed");
+        wait_unconfirmed(leader)?;
         for entry in fs::read_dir(archive.path())? {
             let name = entry?.file_name().to_string_lossy().into_owned();
             if name.len() == files[1].len() && name <= files[1] {

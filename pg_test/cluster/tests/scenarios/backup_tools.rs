@@ -187,6 +187,7 @@ fn barman_restores_over_a_site_that_was_given_up() {
     expected.extend([
         expect("WARNING:  commits that only node * had are lost", "the command says so"),
         expect("WARNING:  terminating connection while its commit waits for another site", "north is lost"),
+        expect("WARNING:  durability node is not in force", "only one node is left"),
     ]);
     run(test_name!(), Cluster::builder(), &expected, |cluster, figures| {
         let old = make_leader(cluster, 1)?;

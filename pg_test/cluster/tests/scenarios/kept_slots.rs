@@ -333,6 +333,7 @@ fn a_follower_sends_no_wal_that_the_next_leader_could_lack() {
 fn a_backup_server_has_no_wal_that_the_other_site_lacks() {
     let mut expected = failover_lines();
     expected.push(expect("WARNING:  commits that only node * had are lost", "the command says so"));
+    expected.push(expect("WARNING:  durability node is not in force", "only one node is left"));
     run(test_name!(), builder(), &expected, |cluster, _| {
         let first = make_leader(cluster, 1)?;
         place(cluster, &["north", "north", "south"])?;

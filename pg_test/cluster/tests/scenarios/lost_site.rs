@@ -233,7 +233,8 @@ fn a_commit_waits_for_two_other_sites() {
 /// Only the site without votes has the last commits when the leader dies.
 #[test]
 fn an_election_fetches_commits_from_a_site_without_votes() {
-    run(test_name!(), Cluster::builder().nodes(4), &expected_lines(), |cluster, figures| {
+    // At the default level, commits would wait for a voter too.
+    run(test_name!(), Cluster::builder().nodes(4).asynchronous(), &expected_lines(), |cluster, figures| {
         let old = make_leader(cluster, 1)?;
         place(cluster, &["north", "north", "north", "south"])?;
         // After each of the first two the leader makes changes of its own. The election timeout is too long for a busy machine to miss.

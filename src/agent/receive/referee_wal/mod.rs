@@ -173,7 +173,7 @@ impl RefereeWal {
         let leader = status.members.iter().find(|member| Some(member.id) == self.leader);
         // The received WAL is counted in complete records. A flush ends within a record only at the end of a page.
         let flushed = leader.and_then(|member| member.position).filter(|end| end.lsn.0 % xlog::PAGE != 0);
-        if !self.end.zip(flushed).is_some_and(|(own, flushed)| own.lsn < flushed.lsn) {
+        if self.end.zip(flushed).is_none_or(|(own, flushed)| own.lsn >= flushed.lsn) {
             program.stall = None;
             return;
         }
