@@ -48,28 +48,42 @@ pub struct AgentWords {
     pub refused_by_hba: AtomicBool,
     /// The controller says that no other member could lead if this node ended now.
     pub nobody_else_can_lead: AtomicBool,
-    /// On a referee that receives WAL: the timeline on which it ends, 0 if that is not known yet.
-    pub received_timeline: AtomicU32,
-    /// And where it ends. It is stored before the timeline: read together, the two never name a position on the new
-    /// timeline that was not reached.
-    pub received_lsn: AtomicU64,
+    /// Where the WAL in the copy ends that [`crate::wal::repeated_segment::prepare`] has made.
+    pub prepared_segment: SharedPosition,
+    /// On a referee that receives WAL: where that WAL ends, once it is known.
+    pub received: SharedPosition,
     /// On such a referee: is WAL being received?
     pub is_receiving: AtomicBool,
     /// On such a referee: it has removed WAL that no data node but the leader has.
     pub has_removed_only_copy: AtomicBool,
 }
 
-impl AgentWords {
-    /// Where the WAL ends that this referee has received; `None` on other nodes, and as long as it is not known.
-    pub fn received(&self) -> Option<Position> {
-        let timeline = self.received_timeline.load(Ordering::SeqCst);
-        (timeline != 0).then(|| Position { timeline, lsn: Lsn(self.received_lsn.load(Ordering::SeqCst)) })
+/// An optional position. The LSN is stored before the timeline, so a reader never gets a position on a new timeline that was not reached.
+#[derive(Default)]
+pub struct SharedPosition {
+    timeline: AtomicU32,
+    lsn: AtomicU64,
+}
+
+impl SharedPosition {
+    /// Returns the position.
+    pub fn get(&self) -> Option<Position> {
+        self.on(self.timeline.load(Ordering::SeqCst))
     }
 
-    /// Tells where the received WAL ends.
-    pub fn set_received(&self, end: Position) {
-        self.received_lsn.store(end.lsn.0, Ordering::SeqCst);
-        self.received_timeline.store(end.timeline, Ordering::SeqCst);
+    /// Returns the position, and leaves none.
+    pub fn take(&self) -> Option<Position> {
+        self.on(self.timeline.swap(0, Ordering::SeqCst))
+    }
+
+    /// Replaces the position.
+    pub fn set(&self, position: Position) {
+        self.lsn.store(position.lsn.0, Ordering::SeqCst);
+        self.timeline.store(position.timeline, Ordering::SeqCst);
+    }
+
+    fn on(&self, timeline: u32) -> Option<Position> {
+        (timeline != 0).then(|| Position { timeline, lsn: Lsn(self.lsn.load(Ordering::SeqCst)) })
     }
 }
 

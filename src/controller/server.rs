@@ -102,7 +102,7 @@ impl Controller {
 /// A referee's state. Its server's own WAL must never be compared with the cluster's, so the core is told only of what
 /// was received from the leader.
 fn received() -> ServerStatus {
-    match board::agent().received() {
+    match board::agent().received.get() {
         None => ServerStatus::default(),
         Some(end) => ServerStatus {
             consistent: true,

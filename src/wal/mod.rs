@@ -44,17 +44,23 @@ pub fn install_segment(file: &Path, name: &str) -> io::Result<()> {
 /// Puts a segment that begins with `content` in place in one step. Each process needs a temporary name `unfinished` of its own.
 pub fn write_segment(unfinished: &str, name: &str, content: &[u8]) -> io::Result<()> {
     let unfinished = Path::new(DIR).join(unfinished);
-    let file = File::create(&unfinished)?;
+    write_unfinished_segment(&unfinished, content)?;
+    install_segment(&unfinished, name)
+}
+
+/// Writes and syncs a file of a segment's size that begins with `content`.
+fn write_unfinished_segment(unfinished: &Path, content: &[u8]) -> io::Result<()> {
+    let file = File::create(unfinished)?;
     let written = content.len() as u64;
     // The rest is zeros, on disk: a later write into the segment must not fail for want of space.
     let zeros = vec![0; usize::try_from(xlog::segment_size().bytes() - written).unwrap_or(0)];
     let filled = file.write_all_at(content, 0).and_then(|()| file.write_all_at(&zeros, written));
     if let Err(error) = filled.and_then(|()| file.sync_all()) {
         // On a full disk, PostgreSQL needs that space for its own file.
-        fs::remove_file(&unfinished)?;
+        fs::remove_file(unfinished)?;
         return Err(error);
     }
-    install_segment(&unfinished, name)
+    Ok(())
 }
 
 /// A reader of this node's WAL along the history of `timeline`. It needs no shared memory.

@@ -30,7 +30,7 @@ use crate::pg::walreceiver::{self, State};
 use crate::pg::{clock, compat, recovery, wait, xlog};
 use crate::settings::guc;
 use crate::settings::log_level::AGENT;
-use crate::wal::{self, begun_segment, end, history};
+use crate::wal::{self, begun_segment, end, history, repeated_segment};
 
 /// How long the WAL receiver may take to end. It flushes first.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -276,6 +276,19 @@ impl Receiver {
         (conf.blank_restore_command, conf.restore_command) = self.restore_command(status);
         conf.looks_read_only = is_fenced(status);
         self.settings.update(conf);
+        self.prepare_new_timeline(status);
+    }
+
+    /// Uses the time in which the elected node is promoted. Its first commit will wait for the first file of its timeline.
+    fn prepare_new_timeline(&self, status: &board::Status) {
+        let awaits_promotion =
+            status.leader.is_some_and(|leader| leader != status.node) && status.leader_history.is_empty();
+        let is_stopped = self.following.is_none() && walreceiver::state() == State::Stopped;
+        if let Some(end) = self.end.filter(|_| awaits_promotion && is_stopped && status.sync.standbys > 0)
+            && let Err(error) = repeated_segment::prepare(end)
+        {
+            AGENT.detail(|| format!("could not copy the WAL segment that ends at {end}: {error}"));
+        }
     }
 
     fn publish_restored(&self, status: &board::Status) {

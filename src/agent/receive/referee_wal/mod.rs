@@ -279,7 +279,7 @@ impl RefereeWal {
 
     fn publish(&self, is_receiving: bool) {
         let Some(end) = self.end else { return };
-        board::agent().set_received(end);
+        board::agent().received.set(end);
         let before = board::agent().is_receiving.swap(is_receiving, SeqCst);
         if before != is_receiving {
             board::latches().wake_controller();

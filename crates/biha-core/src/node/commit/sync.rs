@@ -15,6 +15,8 @@ use crate::node::{Node, Role};
 
 /// While standbys are waited for, their progress is polled every so many ms.
 const POLL_INTERVAL: Millis = 5;
+/// For so many ms after a promotion it is polled every ms, because clients wait and a standby usually needs less time.
+const FAST_POLLING: Millis = 100;
 
 /// What a commit waits for now.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -79,7 +81,9 @@ impl Node {
         let waits = leader.inherited_wal != InheritedWal::Safe || leader.change.is_some();
         let waits =
             self.guards_commits() && waits || leader.admission.is_some() || leader.former_count.is_some();
-        if promoted && waits { self.now + POLL_INTERVAL } else { Millis::MAX }
+        let is_urgent = !leader.is_open() && self.now < leader.promoted_at() + FAST_POLLING;
+        let interval = if is_urgent { 1 } else { POLL_INTERVAL };
+        if promoted && waits { self.now + interval } else { Millis::MAX }
     }
 
     /// What a commit waits for now. Until a quorum has a new configuration, the next leader may be elected by it or by
