@@ -85,6 +85,8 @@ mutations! {
     relaxing_waits_for_a_quorum: RelaxedAtOnce in relaxing, 1 breaks s3;
     /// A standby whose vote was taken gets it back when it has all that was acknowledged without it.
     returned_standbys_catch_up_before_they_vote: ReturnedAtOnce in relaxed, 1 breaks s3;
+    /// An absent member gets its vote back only when another standby has all commits.
+    standbys_catch_up_before_an_absent_member_votes: ReturnedAtOnce in returned_vote, 1 breaks s3;
 
     /// A consumer outside of the cluster gets WAL only once enough followers have it.
     consumers_are_held_back: ConsumerNotHeldBack in consumer, 1 breaks consumers_go_on;

@@ -46,15 +46,16 @@ scenarios! {
     relaxing
     respawn
     respawn_lossless
+    returned_vote
     shutdown
     site_comes_back
-    vote_transfer
-    withdrawn_relaxation
     start
     swap_of_sites
     two_changes
     two_tails
     unanswered_hand_over
+    vote_transfer
+    withdrawn_relaxation
 }
 
 fn check(mut model: Scenario) {

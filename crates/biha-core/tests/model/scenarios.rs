@@ -414,6 +414,39 @@ pub fn withdrawn_relaxation() -> Scenario {
     }
 }
 
+/// Three nodes in relaxed mode. Node 3 is cut off, and has lost its vote while node 2 received nothing and the leader committed alone.
+/// Node 2 streams again, but the newest commit is still on its way. Once it has that, node 3 gets its vote back.
+pub fn returned_vote() -> Scenario {
+    let mut model = Scenario::new("returned_vote", 3);
+    model.config.settings.apply_default_level();
+    model.config.derive_standbys();
+    Scenario {
+        leases: false,
+        before: |turn| {
+            let is_relaxed = |turn: &Turn| turn.state.host(NodeId(2)).disk.config.settings.is_relaxed();
+            let withhold_wal =
+                |turn: &mut Turn| turn.state.queue.retain(|item| *item != Item::Pull(NodeId(2)));
+            turn.isolate(NodeId(3));
+            turn.commit(NodeId(1));
+            withhold_wal(turn);
+            while !is_relaxed(turn) || !turn.state.queue.is_empty() {
+                turn.next();
+                withhold_wal(turn);
+            }
+            assert!(turn.state.host(NodeId(1)).disk.config.members[&NodeId(3)].joining);
+            turn.commit(NodeId(1));
+            turn.pull(NodeId(2));
+            turn.commit(NodeId(1));
+            withhold_wal(turn);
+            turn.state.hold(Item::Pull(NodeId(2)));
+        },
+        left: left(5, 1, 0),
+        faults: Faults::COARSE,
+        reaches: &[SECOND_TERM, COMMITTED],
+        ..model
+    }
+}
+
 /// A controller may be killed and started again while its server goes on.
 pub fn respawn() -> Scenario {
     Scenario {

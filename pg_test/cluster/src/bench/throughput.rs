@@ -1,4 +1,4 @@
-//! pgbench's throughput with each choice of encryption, relative to plain streaming replication without TLS.
+//! pgbench's throughput with each choice of encryption, relative to plain synchronous replication without TLS.
 
 use anyhow::{Context, Result};
 
@@ -15,6 +15,7 @@ struct Case {
     name: &'static str,
     has_biha: bool,
     is_encrypted: bool,
+    is_synchronous: bool,
     /// The clients' `sslmode`.
     sslmode: &'static str,
     target: Target,
@@ -24,17 +25,20 @@ const BASELINE: Case = Case {
     name: "plain again",
     has_biha: false,
     is_encrypted: false,
+    is_synchronous: true,
     sslmode: "prefer",
     target: Target::Reference,
 };
-const CASES: [Case; 7] = [
+const CASES: [Case; 8] = [
     BASELINE,
     Case { name: "biha, defaults", has_biha: true, is_encrypted: true, ..BASELINE },
+    Case { name: "biha, async", has_biha: true, is_encrypted: true, is_synchronous: false, ..BASELINE },
     Case { name: "plain with TLS", is_encrypted: true, ..BASELINE },
     Case {
         name: "biha, clients without TLS",
         has_biha: true,
         is_encrypted: true,
+        is_synchronous: true,
         sslmode: "disable",
         target: Target::AtLeast(0.95),
     },
@@ -50,7 +54,12 @@ impl Case {
             .setting("shared_buffers", "256MB")
             .setting("autovacuum", "off");
         builder.encrypted = self.is_encrypted;
-        let cluster = if self.has_biha { builder } else { builder.plain() }.start()?;
+        let builder = match (self.has_biha, self.is_synchronous) {
+            (true, true) => builder,
+            (true, false) => builder.asynchronous(),
+            (false, is_synchronous) => builder.plain().sync_standbys(is_synchronous.into()),
+        };
+        let cluster = builder.start()?;
         pgbench::initialize(&cluster, SCALE)?;
         Ok(cluster)
     }
