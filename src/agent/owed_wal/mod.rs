@@ -23,6 +23,7 @@ use crate::board::Status;
 use crate::files::fault;
 use crate::members::conninfo;
 use crate::pg::{wal_page, worker, xlog};
+use crate::settings::log_level::AGENT;
 use crate::wal::archive_status::Note;
 use crate::wal::{self, history, kept, slots};
 
@@ -60,6 +61,9 @@ impl OwedWal {
         unarchived: Option<Lsn>,
         gaps: &BTreeSet<u64>,
     ) -> Option<DownloadResult> {
+        if let Err(error) = provide_histories() {
+            AGENT.detail(|| format!("could not write a history file that a replication slot needs: {error}"));
+        }
         if self.running.is_none() {
             match plan(status, unarchived, gaps).filter(|_| !fault::is_injected("hold-wal-fetch")) {
                 Some(fetch) => self.start_if_due(fetch),
@@ -113,6 +117,22 @@ impl OwedWal {
     }
 }
 
+/// Where the WAL begins that each consumer's slot needs.
+fn starts_of_slots() -> impl Iterator<Item = Lsn> {
+    slots::made_by_users().into_iter().filter(|slot| !slot.lost).filter_map(|slot| slot.restart)
+}
+
+/// A consumer requests the history file of each timeline from its own on. A base backup brings only the newest, and a rewind removes those
+/// that its source lacks.
+fn provide_histories() -> io::Result<()> {
+    let Some((from, end)) = starts_of_slots().min().zip(wal_page::end_of_wal()) else { return Ok(()) };
+    // A stream begins at the start of a segment.
+    let from = xlog::segment_size().round_down(from);
+    let own = history::read(end.timeline)?;
+    let first = own.iter().rfind(|entry| entry.fork <= from).map_or(end.timeline, |entry| entry.timeline);
+    (first.max(2)..end.timeline).try_for_each(|timeline| history::provide(timeline, end.timeline))
+}
+
 /// The node's role and history may have changed since the fetch was planned.
 fn install_with_note(wanted: &Wanted, archive: &Archive) -> io::Result<bool> {
     let end = wal_page::end_of_wal().ok_or_else(|| io::Error::other("the end of the WAL is unknown"))?;
@@ -132,10 +152,10 @@ fn plan(status: &Status, unarchived: Option<Lsn>, gaps: &BTreeSet<u64>) -> Optio
     let (end, size) =
         (wal_page::end_of_wal().filter(|end| end.timeline == status.term.0)?, xlog::segment_size());
     let complete = size.round_down(end.lsn);
-    let of_slots =
-        slots::made_by_users().into_iter().filter(|slot| !slot.lost).filter_map(|slot| slot.restart);
-    let from =
-        of_slots.chain(unarchived).filter(|from| (kept::limit(end.lsn)..complete).contains(from)).min();
+    let from = starts_of_slots()
+        .chain(unarchived)
+        .filter(|from| (kept::limit(end.lsn)..complete).contains(from))
+        .min();
     if from.is_none() && gaps.is_empty() {
         return None;
     }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
 use biha_cluster_tests::client::{Session, single};
@@ -86,10 +87,9 @@ fn elect_node_without_wal(cluster: &Cluster, archive: &Archive, steps: &Steps) -
     hold_fetch(new, false).map(|()| files)
 }
 
-fn expect_no_gap(cluster: &Cluster, archive: &Archive, files: &[String]) -> Result<()> {
-    let (leader, received) = (cluster.node(2), cluster.directory.join("received"));
-    files.iter().try_for_each(|file| archive.wait_for(file))?;
-    leader.wait_biha_value("the slot", "SELECT ready FROM biha.kept_slots()", "t", LONG_ENOUGH)?;
+/// Receives the WAL from the position of the slot `backup` to the present end, and returns its directory.
+fn receive_all(cluster: &Cluster, leader: &Node) -> Result<PathBuf> {
+    let received = cluster.directory.join("received");
     let end = leader.value("SELECT pg_current_wal_lsn()")?;
     finish_file(leader)?;
     make_directory(&received)?;
@@ -100,6 +100,14 @@ fn expect_no_gap(cluster: &Cluster, archive: &Archive, files: &[String]) -> Resu
             .args(["-n", "-S", "backup", "-E", &end, "-d", &source, "-D"])
             .arg(&received),
     )?;
+    Ok(received)
+}
+
+fn expect_no_gap(cluster: &Cluster, archive: &Archive, files: &[String]) -> Result<()> {
+    let leader = cluster.node(2);
+    files.iter().try_for_each(|file| archive.wait_for(file))?;
+    leader.wait_biha_value("the slot", "SELECT ready FROM biha.kept_slots()", "t", LONG_ENOUGH)?;
+    let received = receive_all(cluster, leader)?;
     for file in files {
         ensure!(fs::read(received.join(file))? == fs::read(archive.path().join(file))?, "{file} differs");
     }
@@ -125,6 +133,23 @@ fn a_leader_fetches_the_wal_that_it_owes() {
         );
         let said = expect_exit(cluster, leader, &["status"], 0)?;
         ensure!(said.contains("the archive is unbroken from"), "{said}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_consumer_that_is_timelines_behind_continues_on_a_recloned_node() {
+    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
+        cluster.settle()?.query("SELECT pg_create_physical_replication_slot('backup', true)")?;
+        let first = finish_file(cluster.settle()?)?;
+        for id in [2, 1] {
+            finish_file(make_leader(cluster, id)?)?;
+        }
+        reclone(cluster, cluster.node(3))?;
+        let ready = "SELECT ready FROM biha.kept_slots()";
+        cluster.node(3).wait_biha_value("the slot", ready, "t", LONG_ENOUGH)?;
+        let received = receive_all(cluster, make_leader(cluster, 3)?)?;
+        ensure!(received.join(&first).exists(), "{first} is missing");
         Ok(())
     });
 }
