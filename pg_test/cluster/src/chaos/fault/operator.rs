@@ -30,7 +30,11 @@ fn retry_until_true(cluster: &Cluster, what: &str, sql: &str) -> Result<usize> {
     let mut tries = 0;
     wait_until(what, LONG_TIMEOUT, || {
         tries += 1;
-        let answer = cluster.leader()?.biha_value(sql)?;
+        // At a strict level, a new leader stays read-only while another fault keeps its only standby away.
+        let is_read_only = |node: &&Node| node.own_status().is_ok_and(|own| own.state == "LEADER_RO");
+        let leader =
+            cluster.leader().or_else(|error| cluster.nodes().iter().find(is_read_only).ok_or(error))?;
+        let answer = leader.biha_value(sql)?;
         ensure!(answer == "t", "it answered {answer}");
         Ok(())
     })?;
