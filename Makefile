@@ -21,7 +21,7 @@ PG_CONFIG ?= $(shell scripts/build/pg-config)
 # A new value makes pgrx generate its bindings again. This value is the same in every checkout, so the cached bindings remain valid.
 PGRX_PG_CONFIG_PATH ?= $(shell command -v $(PG_CONFIG))
 PG         = pg$(shell $(PG_CONFIG) --version 2>/dev/null | sed -E 's/^PostgreSQL ([0-9]+).*/\1/')
-CARGO     ?= $(if $(filter pg19,$(PG)),scripts/build/cargo-pg19,cargo)
+CARGO     ?= cargo
 VERSION    = $(shell sed -n "s/^default_version = '\(.*\)'/\1/p" biha.control)
 PREFIX    ?= /usr/local
 PROFILE   ?= release

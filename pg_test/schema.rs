@@ -14,7 +14,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let control = ControlFile::from_str(include_str!("../biha.control"))?;
     entities.push(SqlGraphEntity::ExtensionRoot(control));
-    PgrxSql::build(entities.into_iter(), "biha".to_owned(), false)?.write(&mut stdout())?;
+    let mut script = PgrxSql::build(entities.into_iter(), "biha".to_owned(), false)?;
+    // pgrx-tests creates the schema `tests` before the extension.
+    script.shared_test_schema = true;
+    script.write(&mut stdout())?;
     Ok(())
 }
 

@@ -1,126 +1,723 @@
-CREATE FUNCTION "accept_loss"(
-    "reason" TEXT
-) RETURNS bool
+CREATE PROCEDURE biha."wait_for_lsn"("lsn" pg_lsn, "timeout" interval DEFAULT '10 s')
+LANGUAGE c AS 'MODULE_PATHNAME', 'wait_for_lsn_wrapper';
+
+CREATE FUNCTION "verify_step"(
+    "request" TEXT
+) RETURNS TEXT
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'accept_loss_wrapper';
+AS 'MODULE_PATHNAME', 'verify_step_wrapper';
 
-CREATE FUNCTION "acknowledge"(
-    "subject" TEXT DEFAULT NULL
+CREATE FUNCTION "verify"(
+    "databases" TEXT[] DEFAULT NULL,
+    "tables" TEXT[] DEFAULT NULL,
+    "max_rate" bigint DEFAULT 0,
+    "max_lag" interval DEFAULT '30 s',
+    "progress" bool DEFAULT false
 ) RETURNS TABLE (
-    "code" TEXT,
-    "detail" TEXT
+    "result" TEXT,
+    "node" INT,
+    "kind" TEXT,
+    "database" TEXT,
+    "relation" TEXT,
+    "block" bigint,
+    "count" bigint,
+    "detail" TEXT,
+    "hint" TEXT
 )
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'acknowledge_wrapper';
+AS 'MODULE_PATHNAME', 'verify_wrapper';
 
-CREATE FUNCTION "acknowledge_lost_commits"() RETURNS TABLE (
-    "detail" TEXT
+CREATE FUNCTION "unloaded_files"() RETURNS TABLE (
+    "file" TEXT
 )
 STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'acknowledge_lost_commits_wrapper';
+AS 'MODULE_PATHNAME', 'unloaded_files_wrapper';
 
-CREATE FUNCTION "add_node"(
+CREATE FUNCTION "try_parameters"() RETURNS TEXT
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'try_parameters_wrapper';
+
+CREATE FUNCTION "try_client_rules"() RETURNS void
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'try_client_rules_wrapper';
+
+CREATE FUNCTION "topology"() RETURNS TABLE (
     "id" INT,
-    "host" TEXT,
-    "port" INT,
-    "biha_port" INT,
-    "mode" TEXT DEFAULT 'regular'
+    "site" TEXT,
+    "wal_source" INT,
+    "round_trip" interval,
+    "evicted" bool
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'topology_wrapper';
+
+CREATE FUNCTION "switchover"(
+    "id" INT,
+    "drain" interval DEFAULT '2 s',
+    "on_drain_timeout" TEXT DEFAULT 'terminate'
+) RETURNS TABLE (
+    "pid" INT,
+    "usename" TEXT,
+    "datname" TEXT,
+    "application_name" TEXT,
+    "age" interval
+)
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'switchover_wrapper';
+
+CREATE FUNCTION "status"() RETURNS TABLE (
+    "id" INT,
+    "leader_id" INT,
+    "term" bigint,
+    "online" bool,
+    "state" TEXT,
+    "last_known_state" TEXT,
+    "since_last_hb" interval
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'status_wrapper';
+
+CREATE FUNCTION "site_resilience"() RETURNS TABLE (
+    "lost_site" TEXT,
+    "takes_writes" bool,
+    "leader_id" INT,
+    "may_lose_bytes" bigint,
+    "result" TEXT
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'site_resilience_wrapper';
+
+CREATE FUNCTION "set_voting_site"(
+    "site" TEXT
 ) RETURNS bool
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'add_node_wrapper';
+AS 'MODULE_PATHNAME', 'set_voting_site_wrapper';
 
-CREATE FUNCTION "add_to_ssn"(
+CREATE FUNCTION "set_sync_standbys_min"(
+    "count" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_sync_standbys_min_wrapper';
+
+CREATE FUNCTION "set_sync_standbys"(
+    "count" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_sync_standbys_wrapper';
+
+CREATE FUNCTION "set_sync_sites"(
+    "count" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_sync_sites_wrapper';
+
+CREATE FUNCTION "set_ssn"(
+    "ids" VARIADIC INT[]
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_ssn_wrapper';
+
+CREATE FUNCTION "set_priority"(
+    "id" INT,
+    "priority" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_priority_wrapper';
+
+CREATE FUNCTION "set_parameter"(
+    "name" TEXT,
+    "value" TEXT,
+    "role" TEXT DEFAULT 'all'
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_parameter_wrapper';
+
+CREATE FUNCTION "set_nquorum_and_minnodes"(
+    "nquorum" INT,
+    "minnodes" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_nquorum_and_minnodes_wrapper';
+
+CREATE FUNCTION "set_nquorum"(
+    "nquorum" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_nquorum_wrapper';
+
+CREATE FUNCTION "set_no_wal_on_follower"(
+    "ms" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_no_wal_on_follower_wrapper';
+
+CREATE FUNCTION "set_minnodes"(
+    "minnodes" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_minnodes_wrapper';
+
+CREATE FUNCTION "set_max_replay_lag"(
+    "bound" TEXT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_max_replay_lag_wrapper';
+
+CREATE FUNCTION "set_max_loss"(
+    "bound" TEXT,
+    "when_unavailable" TEXT DEFAULT 'wait'
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_max_loss_wrapper';
+
+CREATE FUNCTION "set_lossless"(
+    "mode" TEXT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_lossless_wrapper';
+
+CREATE FUNCTION "set_leader"(
+    "id" INT,
+    "dry_run" bool
+) RETURNS TABLE (
+    "requirement" TEXT,
+    "value" TEXT,
+    "fulfilled" bool
+)
+VOLATILE PARALLEL UNSAFE 
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'would_set_leader_wrapper';
+
+CREATE FUNCTION "set_leader"(
     "id" INT
 ) RETURNS bool
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'add_to_ssn_wrapper';
+AS 'MODULE_PATHNAME', 'set_leader_wrapper';
 
-CREATE FUNCTION "apply_parameters"(
-    "parameters" jsonb
+CREATE FUNCTION "set_heartbeat_send_period"(
+    "ms" INT
 ) RETURNS bool
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'apply_parameters_wrapper';
+AS 'MODULE_PATHNAME', 'set_heartbeat_send_period_wrapper';
 
-CREATE FUNCTION "block_for_leader"(
-    "tablespace" bigint,
-    "database" bigint,
-    "file" bigint,
-    "fork" TEXT,
-    "block" bigint,
-    "timeline" bigint,
-    "lsn" TEXT
+CREATE FUNCTION "set_heartbeat_max_lost"(
+    "count" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_heartbeat_max_lost_wrapper';
+
+CREATE FUNCTION "set_encryption"(
+    "enable" bool
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_encryption_wrapper';
+
+CREATE FUNCTION "set_durability"(
+    "level" TEXT,
+    "when_unavailable" TEXT DEFAULT 'wait'
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_durability_wrapper';
+
+CREATE FUNCTION "set_client_rules"(
+    "file" TEXT,
+    "rules" TEXT[]
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_client_rules_wrapper';
+
+CREATE FUNCTION "set_can_vote"(
+    "id" INT,
+    "can_vote" bool
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_can_vote_wrapper';
+
+CREATE FUNCTION "set_can_be_leader"(
+    "id" INT,
+    "can_be_leader" bool
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_can_be_leader_wrapper';
+
+CREATE FUNCTION "service_mode"(
+    "enable" bool,
+    "force" bool DEFAULT false
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'service_mode_wrapper';
+
+CREATE FUNCTION "scheduled"() RETURNS TABLE (
+    "operation" TEXT,
+    "at" timestamp with time zone,
+    "node" INT,
+    "if_pending" bool,
+    "running" bool,
+    "current_node" INT
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'scheduled_wrapper';
+
+CREATE FUNCTION "schedule_switchover_from"(
+    "leader" INT,
+    "at" timestamp with time zone,
+    "to_node" INT DEFAULT NULL
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'schedule_switchover_from_wrapper';
+
+CREATE FUNCTION "schedule_switchover"(
+    "at" timestamp with time zone,
+    "to_node" INT DEFAULT NULL
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'schedule_switchover_wrapper';
+
+CREATE FUNCTION "schedule_restart"(
+    "at" timestamp with time zone,
+    "if_pending" bool DEFAULT false,
+    "node" INT DEFAULT NULL
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'schedule_restart_wrapper';
+
+CREATE FUNCTION "run_checks"(
+    "databases" INT DEFAULT 8
 ) RETURNS TABLE (
-    "damage" TEXT,
-    "page" bytea
+    "name" TEXT,
+    "passed" bool,
+    "seen" TEXT,
+    "skipped" TEXT
 )
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'block_for_leader_wrapper';
+AS 'MODULE_PATHNAME', 'run_checks_wrapper';
 
-CREATE FUNCTION "cancel_scheduled"(
-    "operation" TEXT
+CREATE FUNCTION "rotation"() RETURNS TABLE (
+    "secret" TEXT,
+    "stage" TEXT,
+    "waiting_for" INT[]
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rotation_wrapper';
+
+CREATE FUNCTION "rotate"(
+    "secret" TEXT,
+    "force" bool DEFAULT false
 ) RETURNS bool
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'cancel_scheduled_wrapper';
+AS 'MODULE_PATHNAME', 'rotate_wrapper';
 
-CREATE FUNCTION "check_database"(
-    "database" oid
-) RETURNS TABLE (
-    "result" TEXT,
+CREATE FUNCTION "rollback_parameters"(
+    "version" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rollback_parameters_wrapper';
+
+CREATE FUNCTION "restart"() RETURNS bool
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'restart_wrapper';
+
+CREATE FUNCTION "resilience"() RETURNS TABLE (
+    "lost_id" INT,
+    "takes_writes" bool,
+    "leader_id" INT,
+    "may_lose_bytes" bigint,
+    "result" TEXT
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'resilience_wrapper';
+
+CREATE FUNCTION "reset_parameter"(
+    "name" TEXT,
+    "role" TEXT DEFAULT 'all'
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'reset_parameter_wrapper';
+
+CREATE FUNCTION "reset_node_error"() RETURNS bool
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'reset_node_error_wrapper';
+
+CREATE FUNCTION "repair_verification"() RETURNS TABLE (
+    "state" TEXT,
     "detail" TEXT
 )
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'repair_verification_wrapper';
+
+CREATE FUNCTION "repair_block"(
+    "path" TEXT,
+    "block" bigint
+) RETURNS TABLE (
+    "node_id" INT,
+    "damage" TEXT,
+    "source_id" INT
+)
+VOLATILE PARALLEL UNSAFE 
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'repair_block_of_file_wrapper';
+
+CREATE FUNCTION "repair_block"(
+    "relation" regclass,
+    "fork" TEXT,
+    "block" bigint
+) RETURNS TABLE (
+    "node_id" INT,
+    "damage" TEXT,
+    "source_id" INT
+)
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'check_database_wrapper';
+AS 'MODULE_PATHNAME', 'repair_block_wrapper';
 
-CREATE FUNCTION "check_logins"() RETURNS TABLE (
+CREATE FUNCTION "remove_node"(
+    "id" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'remove_node_wrapper';
+
+CREATE FUNCTION "remove_from_ssn"(
+    "id" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'remove_from_ssn_wrapper';
+
+CREATE FUNCTION "reload"() RETURNS bool
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'reload_wrapper';
+
+CREATE FUNCTION "reclone_follower"() RETURNS bool
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'reclone_follower_wrapper';
+
+CREATE FUNCTION "reclone"() RETURNS bool
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'reclone_wrapper';
+
+CREATE FUNCTION "problems"() RETURNS TABLE (
+    "code" TEXT,
+    "severity" TEXT,
+    "node" INT,
+    "subject" TEXT,
+    "since" timestamp with time zone,
+    "detail" TEXT,
+    "remedy" TEXT,
+    "command" TEXT,
+    "reported_by" INT
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'problems_wrapper';
+
+CREATE FUNCTION "probe_failures"() RETURNS TABLE (
     "id" INT,
+    "failed_check" TEXT,
+    "detail" TEXT
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'probe_failures_wrapper';
+
+CREATE PROCEDURE biha."prewarm"("timeout" interval DEFAULT '10 min')
+LANGUAGE c AS 'MODULE_PATHNAME', 'prewarm_wrapper';
+
+CREATE FUNCTION "parameter_status"() RETURNS TABLE (
+    "version" INT,
+    "refused_version" INT,
     "error" TEXT
 )
 STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'check_logins_wrapper';
+AS 'MODULE_PATHNAME', 'parameter_status_wrapper';
 
-CREATE FUNCTION "check_parameters"() RETURNS TEXT
-STRICT VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'check_parameters_wrapper';
-
-CREATE FUNCTION "check_service"() RETURNS TABLE (
-    "part" TEXT,
-    "error" TEXT
+CREATE FUNCTION "open_transactions"() RETURNS TABLE (
+    "pid" INT,
+    "usename" TEXT,
+    "datname" TEXT,
+    "application_name" TEXT,
+    "age" interval
 )
-STRICT VOLATILE PARALLEL UNSAFE
+STRICT VOLATILE PARALLEL RESTRICTED
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'check_service_wrapper';
+AS 'MODULE_PATHNAME', 'open_transactions_wrapper';
 
-CREATE FUNCTION "client_rule_lines"() RETURNS TABLE (
-    "file" TEXT,
-    "line" bytea,
-    "cluster_rule" bytea
+CREATE FUNCTION "nodes"() RETURNS TABLE (
+    "id" INT,
+    "host" TEXT,
+    "port" INT,
+    "state" TEXT
 )
-STRICT VOLATILE PARALLEL UNSAFE
+STRICT STABLE PARALLEL SAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'client_rule_lines_wrapper';
+AS 'MODULE_PATHNAME', 'nodes_wrapper';
 
-CREATE FUNCTION "commit_outcome"(
-    "token" TEXT
-) RETURNS TEXT
+CREATE FUNCTION biha."error_details"() RETURNS TABLE (
+    "type" TEXT, "message" TEXT, "end_lsn" TEXT, "timeline" BIGINT, "leader_id" INT, "what_to_do" TEXT,
+    "begin_lsn" TEXT, "replay_lsn" TEXT, "leader_timeline" BIGINT
+) STABLE STRICT PARALLEL SAFE LANGUAGE c AS 'MODULE_PATHNAME', 'node_error_wrapper';
+
+CREATE FUNCTION "monitoring"() RETURNS TABLE (
+    "id" INT,
+    "pg_state" TEXT,
+    "flush_lsn" TEXT,
+    "replay_lsn" TEXT,
+    "lag_bytes" bigint,
+    "replay_lag" interval
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'monitoring_wrapper';
+
+CREATE FUNCTION "missing_wal"() RETURNS TABLE (
+    "state" TEXT,
+    "node_id" INT,
+    "bytes" bigint,
+    "detail" TEXT
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'missing_wal_wrapper';
+
+CREATE FUNCTION "max_loss"() RETURNS TABLE (
+    "bound" TEXT,
+    "when_unavailable" TEXT,
+    "in_force" bool,
+    "at_risk_bytes" bigint,
+    "at_risk_ms" bigint,
+    "waits" bigint
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'max_loss_wrapper';
+
+CREATE FUNCTION "lost_transactions"() RETURNS TABLE (
+    "timeline" bigint,
+    "xid" bigint,
+    "commit_time" timestamp with time zone,
+    "lsn" TEXT,
+    "kind" TEXT,
+    "wal_directory" TEXT
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'lost_transactions_wrapper';
+
+CREATE FUNCTION "last_verification"() RETURNS TABLE (
+    "finished_at" timestamp with time zone,
+    "result" TEXT,
+    "equal" bigint,
+    "different" bigint,
+    "not_compared" bigint,
+    "detail" TEXT
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'last_verification_wrapper';
+
+CREATE FUNCTION "kept_slots"() RETURNS TABLE (
+    "name" TEXT,
+    "node_id" INT,
+    "ready" bool,
+    "restart_lsn" TEXT,
+    "kept_bytes" bigint,
+    "active" bool,
+    "budget_bytes" bigint,
+    "seconds_left" bigint
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'kept_slots_wrapper';
+
+CREATE FUNCTION "install_restore"(
+    "discarded" INT,
+    "restored" INT
+) RETURNS bool
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'commit_outcome_wrapper';
+AS 'MODULE_PATHNAME', 'install_restore_wrapper';
 
-CREATE FUNCTION "commit_token"() RETURNS TEXT
+CREATE FUNCTION "hot_pages"(
+    "max_pages" INT
+) RETURNS TABLE (
+    "database" oid,
+    "tablespace" oid,
+    "filenode" oid,
+    "fork" TEXT,
+    "frequent" bool,
+    "blocks" bigint[]
+)
+VOLATILE PARALLEL RESTRICTED
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'hot_pages_wrapper';
+
+CREATE FUNCTION "history"() RETURNS TABLE (
+    "at" timestamp with time zone,
+    "node_id" INT,
+    "term" bigint,
+    "event" TEXT,
+    "leader_id" INT,
+    "position" TEXT,
+    "cause" TEXT,
+    "total_ms" bigint,
+    "steps" jsonb
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'history_wrapper';
+
+CREATE FUNCTION "heartbeat_gaps"() RETURNS TABLE (
+    "longest_ms" bigint,
+    "observed_ms" bigint,
+    "outages" bigint
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'heartbeat_gaps_wrapper';
+
+CREATE FUNCTION "get_ssn"() RETURNS TEXT
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'get_ssn_wrapper';
+
+CREATE FUNCTION "get_magic_string"() RETURNS TEXT
 STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'commit_token_wrapper';
+AS 'MODULE_PATHNAME', 'get_magic_string_wrapper';
+
+CREATE FUNCTION "free_space"() RETURNS TABLE (
+    "holds" TEXT,
+    "directory" TEXT,
+    "free_bytes" bigint
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'free_space_wrapper';
+
+CREATE FUNCTION "force_quorum"(
+    "nodes" INT[],
+    "reason" TEXT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'force_quorum_wrapper';
+
+CREATE FUNCTION "failover_estimate"() RETURNS TABLE (
+    "id" INT,
+    "replay_ms" bigint,
+    "after_crash_ms" bigint,
+    "after_timeout_ms" bigint,
+    "write_limit" bigint
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'failover_estimate_wrapper';
+
+CREATE FUNCTION "explain_failover"() RETURNS TABLE (
+    "id" INT,
+    "place" INT,
+    "behind_bytes" bigint,
+    "forecast_ms" bigint,
+    "why" TEXT
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'explain_failover_wrapper';
+
+CREATE FUNCTION "durability"() RETURNS TABLE (
+    "level" TEXT,
+    "when_unavailable" TEXT,
+    "in_force" TEXT,
+    "verdict" TEXT
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'durability_wrapper';
+
+CREATE FUNCTION "disk_usage"() RETURNS TABLE (
+    "directory" TEXT,
+    "free_bytes" bigint,
+    "total_bytes" bigint,
+    "low" bool
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'disk_usage_wrapper';
+
+CREATE FUNCTION "declare_intact"(
+    "id" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'declare_intact_wrapper';
+
+CREATE FUNCTION "damaged_blocks"(
+    "scan" bool DEFAULT true
+) RETURNS TABLE (
+    "path" TEXT,
+    "block" bigint,
+    "damage" TEXT
+)
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'damaged_blocks_wrapper';
+
+CREATE FUNCTION "conninfo"(
+    "dbname" TEXT DEFAULT NULL,
+    "readers" bool DEFAULT false
+) RETURNS TEXT
+STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'conninfo_wrapper';
 
 CREATE FUNCTION "config_v1"() RETURNS TABLE (
     "id" INT,
@@ -147,678 +744,129 @@ STRICT STABLE PARALLEL SAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'config_wrapper';
 
-CREATE FUNCTION "conninfo"(
-    "dbname" TEXT DEFAULT NULL,
-    "readers" bool DEFAULT false
-) RETURNS TEXT
-STABLE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'conninfo_wrapper';
-
-CREATE FUNCTION "damaged_blocks"(
-    "scan" bool DEFAULT true
-) RETURNS TABLE (
-    "path" TEXT,
-    "block" bigint,
-    "damage" TEXT
-)
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'damaged_blocks_wrapper';
-
-CREATE FUNCTION "declare_intact"(
-    "id" INT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'declare_intact_wrapper';
-
-CREATE FUNCTION "disk_usage"() RETURNS TABLE (
-    "directory" TEXT,
-    "free_bytes" bigint,
-    "total_bytes" bigint,
-    "low" bool
-)
-STRICT VOLATILE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'disk_usage_wrapper';
-
-CREATE FUNCTION "durability"() RETURNS TABLE (
-    "level" TEXT,
-    "when_unavailable" TEXT,
-    "in_force" TEXT,
-    "verdict" TEXT
-)
-STRICT VOLATILE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'durability_wrapper';
-
-CREATE FUNCTION "explain_failover"() RETURNS TABLE (
-    "id" INT,
-    "place" INT,
-    "behind_bytes" bigint,
-    "forecast_ms" bigint,
-    "why" TEXT
-)
-STRICT STABLE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'explain_failover_wrapper';
-
-CREATE FUNCTION "failover_estimate"() RETURNS TABLE (
-    "id" INT,
-    "replay_ms" bigint,
-    "after_crash_ms" bigint,
-    "after_timeout_ms" bigint,
-    "write_limit" bigint
-)
-STRICT VOLATILE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'failover_estimate_wrapper';
-
-CREATE FUNCTION "force_quorum"(
-    "nodes" INT[],
-    "reason" TEXT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'force_quorum_wrapper';
-
-CREATE FUNCTION "free_space"() RETURNS TABLE (
-    "holds" TEXT,
-    "directory" TEXT,
-    "free_bytes" bigint
-)
-STRICT VOLATILE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'free_space_wrapper';
-
-CREATE FUNCTION "get_magic_string"() RETURNS TEXT
+CREATE FUNCTION "commit_token"() RETURNS TEXT
 STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'get_magic_string_wrapper';
+AS 'MODULE_PATHNAME', 'commit_token_wrapper';
 
-CREATE FUNCTION "get_ssn"() RETURNS TEXT
-STRICT STABLE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'get_ssn_wrapper';
-
-CREATE FUNCTION "heartbeat_gaps"() RETURNS TABLE (
-    "longest_ms" bigint,
-    "observed_ms" bigint,
-    "outages" bigint
-)
-STRICT VOLATILE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'heartbeat_gaps_wrapper';
-
-CREATE FUNCTION "history"() RETURNS TABLE (
-    "at" timestamp with time zone,
-    "node_id" INT,
-    "term" bigint,
-    "event" TEXT,
-    "leader_id" INT,
-    "position" TEXT,
-    "cause" TEXT,
-    "total_ms" bigint,
-    "steps" jsonb
-)
-STRICT STABLE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'history_wrapper';
-
-CREATE FUNCTION "hot_pages"(
-    "max_pages" INT
-) RETURNS TABLE (
-    "database" oid,
-    "tablespace" oid,
-    "filenode" oid,
-    "fork" TEXT,
-    "frequent" bool,
-    "blocks" bigint[]
-)
-VOLATILE PARALLEL RESTRICTED
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'hot_pages_wrapper';
-
-CREATE FUNCTION "install_restore"(
-    "discarded" INT,
-    "restored" INT
-) RETURNS bool
+CREATE FUNCTION "commit_outcome"(
+    "token" TEXT
+) RETURNS TEXT
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'install_restore_wrapper';
+AS 'MODULE_PATHNAME', 'commit_outcome_wrapper';
 
-CREATE FUNCTION "kept_slots"() RETURNS TABLE (
-    "name" TEXT,
-    "node_id" INT,
-    "ready" bool,
-    "restart_lsn" TEXT,
-    "kept_bytes" bigint,
-    "active" bool,
-    "budget_bytes" bigint,
-    "seconds_left" bigint
+CREATE FUNCTION "client_rule_lines"() RETURNS TABLE (
+    "file" TEXT,
+    "line" bytea,
+    "cluster_rule" bytea
 )
-STRICT VOLATILE PARALLEL SAFE
+STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'kept_slots_wrapper';
+AS 'MODULE_PATHNAME', 'client_rule_lines_wrapper';
 
-CREATE FUNCTION "last_verification"() RETURNS TABLE (
-    "finished_at" timestamp with time zone,
-    "result" TEXT,
-    "equal" bigint,
-    "different" bigint,
-    "not_compared" bigint,
-    "detail" TEXT
-)
-STRICT STABLE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'last_verification_wrapper';
-
-CREATE FUNCTION "lost_transactions"() RETURNS TABLE (
-    "timeline" bigint,
-    "xid" bigint,
-    "commit_time" timestamp with time zone,
-    "lsn" TEXT,
-    "kind" TEXT,
-    "wal_directory" TEXT
-)
-STRICT STABLE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'lost_transactions_wrapper';
-
-CREATE FUNCTION "max_loss"() RETURNS TABLE (
-    "bound" TEXT,
-    "when_unavailable" TEXT,
-    "in_force" bool,
-    "at_risk_bytes" bigint,
-    "at_risk_ms" bigint,
-    "waits" bigint
-)
-STRICT VOLATILE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'max_loss_wrapper';
-
-CREATE FUNCTION "missing_wal"() RETURNS TABLE (
-    "state" TEXT,
-    "node_id" INT,
-    "bytes" bigint,
-    "detail" TEXT
-)
-STRICT VOLATILE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'missing_wal_wrapper';
-
-CREATE FUNCTION "monitoring"() RETURNS TABLE (
-    "id" INT,
-    "pg_state" TEXT,
-    "flush_lsn" TEXT,
-    "replay_lsn" TEXT,
-    "lag_bytes" bigint,
-    "replay_lag" interval
-)
-STRICT STABLE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'monitoring_wrapper';
-
-CREATE FUNCTION biha."error_details"() RETURNS TABLE (
-    "type" TEXT, "message" TEXT, "end_lsn" TEXT, "timeline" BIGINT, "leader_id" INT, "what_to_do" TEXT,
-    "begin_lsn" TEXT, "replay_lsn" TEXT, "leader_timeline" BIGINT
-) STABLE STRICT PARALLEL SAFE LANGUAGE c AS 'MODULE_PATHNAME', 'node_error_wrapper';
-
-CREATE FUNCTION "nodes"() RETURNS TABLE (
-    "id" INT,
-    "host" TEXT,
-    "port" INT,
-    "state" TEXT
-)
-STRICT STABLE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'nodes_wrapper';
-
-CREATE FUNCTION "open_transactions"() RETURNS TABLE (
-    "pid" INT,
-    "usename" TEXT,
-    "datname" TEXT,
-    "application_name" TEXT,
-    "age" interval
-)
-STRICT VOLATILE PARALLEL RESTRICTED
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'open_transactions_wrapper';
-
-CREATE FUNCTION "parameter_status"() RETURNS TABLE (
-    "version" INT,
-    "refused_version" INT,
+CREATE FUNCTION "check_service"() RETURNS TABLE (
+    "part" TEXT,
     "error" TEXT
 )
 STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'parameter_status_wrapper';
+AS 'MODULE_PATHNAME', 'check_service_wrapper';
 
-CREATE PROCEDURE biha."prewarm"("timeout" interval DEFAULT '10 min')
-LANGUAGE c AS 'MODULE_PATHNAME', 'prewarm_wrapper';
+CREATE FUNCTION "check_parameters"() RETURNS TEXT
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'check_parameters_wrapper';
 
-CREATE FUNCTION "probe_failures"() RETURNS TABLE (
+CREATE FUNCTION "check_logins"() RETURNS TABLE (
     "id" INT,
-    "failed_check" TEXT,
+    "error" TEXT
+)
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'check_logins_wrapper';
+
+CREATE FUNCTION "check_database"(
+    "database" oid
+) RETURNS TABLE (
+    "result" TEXT,
     "detail" TEXT
 )
-STRICT STABLE PARALLEL SAFE
+VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'probe_failures_wrapper';
+AS 'MODULE_PATHNAME', 'check_database_wrapper';
 
-CREATE FUNCTION "problems"() RETURNS TABLE (
-    "code" TEXT,
-    "severity" TEXT,
-    "node" INT,
-    "subject" TEXT,
-    "since" timestamp with time zone,
-    "detail" TEXT,
-    "remedy" TEXT,
-    "command" TEXT,
-    "reported_by" INT
-)
-STRICT VOLATILE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'problems_wrapper';
-
-CREATE FUNCTION "reclone"() RETURNS bool
-STRICT VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'reclone_wrapper';
-
-CREATE FUNCTION "reclone_follower"() RETURNS bool
-STRICT VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'reclone_follower_wrapper';
-
-CREATE FUNCTION "reload"() RETURNS bool
-STRICT VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'reload_wrapper';
-
-CREATE FUNCTION "remove_from_ssn"(
-    "id" INT
+CREATE FUNCTION "cancel_scheduled"(
+    "operation" TEXT
 ) RETURNS bool
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'remove_from_ssn_wrapper';
+AS 'MODULE_PATHNAME', 'cancel_scheduled_wrapper';
 
-CREATE FUNCTION "remove_node"(
-    "id" INT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'remove_node_wrapper';
-
-CREATE FUNCTION "repair_block"(
-    "relation" regclass,
+CREATE FUNCTION "block_for_leader"(
+    "tablespace" bigint,
+    "database" bigint,
+    "file" bigint,
     "fork" TEXT,
-    "block" bigint
+    "block" bigint,
+    "timeline" bigint,
+    "lsn" TEXT
 ) RETURNS TABLE (
-    "node_id" INT,
     "damage" TEXT,
-    "source_id" INT
+    "page" bytea
 )
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'repair_block_wrapper';
+AS 'MODULE_PATHNAME', 'block_for_leader_wrapper';
 
-CREATE FUNCTION "repair_block"(
-    "path" TEXT,
-    "block" bigint
-) RETURNS TABLE (
-    "node_id" INT,
-    "damage" TEXT,
-    "source_id" INT
-)
-VOLATILE PARALLEL UNSAFE 
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'repair_block_of_file_wrapper';
-
-CREATE FUNCTION "repair_verification"() RETURNS TABLE (
-    "state" TEXT,
-    "detail" TEXT
-)
-STRICT STABLE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'repair_verification_wrapper';
-
-CREATE FUNCTION "reset_node_error"() RETURNS bool
-STRICT VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'reset_node_error_wrapper';
-
-CREATE FUNCTION "reset_parameter"(
-    "name" TEXT,
-    "role" TEXT DEFAULT 'all'
+CREATE FUNCTION "apply_parameters"(
+    "parameters" jsonb
 ) RETURNS bool
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'reset_parameter_wrapper';
+AS 'MODULE_PATHNAME', 'apply_parameters_wrapper';
 
-CREATE FUNCTION "resilience"() RETURNS TABLE (
-    "lost_id" INT,
-    "takes_writes" bool,
-    "leader_id" INT,
-    "may_lose_bytes" bigint,
-    "result" TEXT
-)
-STRICT STABLE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'resilience_wrapper';
-
-CREATE FUNCTION "restart"() RETURNS bool
-STRICT VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'restart_wrapper';
-
-CREATE FUNCTION "rollback_parameters"(
-    "version" INT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'rollback_parameters_wrapper';
-
-CREATE FUNCTION "rotate"(
-    "secret" TEXT,
-    "force" bool DEFAULT false
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'rotate_wrapper';
-
-CREATE FUNCTION "rotation"() RETURNS TABLE (
-    "secret" TEXT,
-    "stage" TEXT,
-    "waiting_for" INT[]
-)
-STRICT VOLATILE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'rotation_wrapper';
-
-CREATE FUNCTION "run_checks"(
-    "databases" INT DEFAULT 8
-) RETURNS TABLE (
-    "name" TEXT,
-    "passed" bool,
-    "seen" TEXT,
-    "skipped" TEXT
-)
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'run_checks_wrapper';
-
-CREATE FUNCTION "schedule_restart"(
-    "at" timestamp with time zone,
-    "if_pending" bool DEFAULT false,
-    "node" INT DEFAULT NULL
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'schedule_restart_wrapper';
-
-CREATE FUNCTION "schedule_switchover"(
-    "at" timestamp with time zone,
-    "to_node" INT DEFAULT NULL
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'schedule_switchover_wrapper';
-
-CREATE FUNCTION "schedule_switchover_from"(
-    "leader" INT,
-    "at" timestamp with time zone,
-    "to_node" INT DEFAULT NULL
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'schedule_switchover_from_wrapper';
-
-CREATE FUNCTION "scheduled"() RETURNS TABLE (
-    "operation" TEXT,
-    "at" timestamp with time zone,
-    "node" INT,
-    "if_pending" bool,
-    "running" bool,
-    "current_node" INT
-)
-STRICT STABLE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'scheduled_wrapper';
-
-CREATE FUNCTION "service_mode"(
-    "enable" bool,
-    "force" bool DEFAULT false
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'service_mode_wrapper';
-
-CREATE FUNCTION "set_can_be_leader"(
-    "id" INT,
-    "can_be_leader" bool
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_can_be_leader_wrapper';
-
-CREATE FUNCTION "set_can_vote"(
-    "id" INT,
-    "can_vote" bool
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_can_vote_wrapper';
-
-CREATE FUNCTION "set_client_rules"(
-    "file" TEXT,
-    "rules" TEXT[]
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_client_rules_wrapper';
-
-CREATE FUNCTION "set_durability"(
-    "level" TEXT,
-    "when_unavailable" TEXT DEFAULT 'wait'
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_durability_wrapper';
-
-CREATE FUNCTION "set_encryption"(
-    "enable" bool
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_encryption_wrapper';
-
-CREATE FUNCTION "set_heartbeat_max_lost"(
-    "count" INT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_heartbeat_max_lost_wrapper';
-
-CREATE FUNCTION "set_heartbeat_send_period"(
-    "ms" INT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_heartbeat_send_period_wrapper';
-
-CREATE FUNCTION "set_leader"(
+CREATE FUNCTION "add_to_ssn"(
     "id" INT
 ) RETURNS bool
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_leader_wrapper';
+AS 'MODULE_PATHNAME', 'add_to_ssn_wrapper';
 
-CREATE FUNCTION "set_leader"(
+CREATE FUNCTION "add_node"(
     "id" INT,
-    "dry_run" bool
+    "host" TEXT,
+    "port" INT,
+    "biha_port" INT,
+    "mode" TEXT DEFAULT 'regular'
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'add_node_wrapper';
+
+CREATE FUNCTION "acknowledge_lost_commits"() RETURNS TABLE (
+    "detail" TEXT
+)
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'acknowledge_lost_commits_wrapper';
+
+CREATE FUNCTION "acknowledge"(
+    "subject" TEXT DEFAULT NULL
 ) RETURNS TABLE (
-    "requirement" TEXT,
-    "value" TEXT,
-    "fulfilled" bool
-)
-VOLATILE PARALLEL UNSAFE 
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'would_set_leader_wrapper';
-
-CREATE FUNCTION "set_lossless"(
-    "mode" TEXT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_lossless_wrapper';
-
-CREATE FUNCTION "set_max_loss"(
-    "bound" TEXT,
-    "when_unavailable" TEXT DEFAULT 'wait'
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_max_loss_wrapper';
-
-CREATE FUNCTION "set_max_replay_lag"(
-    "bound" TEXT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_max_replay_lag_wrapper';
-
-CREATE FUNCTION "set_minnodes"(
-    "minnodes" INT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_minnodes_wrapper';
-
-CREATE FUNCTION "set_no_wal_on_follower"(
-    "ms" INT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_no_wal_on_follower_wrapper';
-
-CREATE FUNCTION "set_nquorum"(
-    "nquorum" INT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_nquorum_wrapper';
-
-CREATE FUNCTION "set_nquorum_and_minnodes"(
-    "nquorum" INT,
-    "minnodes" INT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_nquorum_and_minnodes_wrapper';
-
-CREATE FUNCTION "set_parameter"(
-    "name" TEXT,
-    "value" TEXT,
-    "role" TEXT DEFAULT 'all'
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_parameter_wrapper';
-
-CREATE FUNCTION "set_priority"(
-    "id" INT,
-    "priority" INT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_priority_wrapper';
-
-CREATE FUNCTION "set_ssn"(
-    "ids" VARIADIC INT[]
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_ssn_wrapper';
-
-CREATE FUNCTION "set_sync_sites"(
-    "count" INT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_sync_sites_wrapper';
-
-CREATE FUNCTION "set_sync_standbys"(
-    "count" INT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_sync_standbys_wrapper';
-
-CREATE FUNCTION "set_sync_standbys_min"(
-    "count" INT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_sync_standbys_min_wrapper';
-
-CREATE FUNCTION "set_voting_site"(
-    "site" TEXT
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'set_voting_site_wrapper';
-
-CREATE FUNCTION "site_resilience"() RETURNS TABLE (
-    "lost_site" TEXT,
-    "takes_writes" bool,
-    "leader_id" INT,
-    "may_lose_bytes" bigint,
-    "result" TEXT
-)
-STRICT STABLE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'site_resilience_wrapper';
-
-CREATE FUNCTION "status"() RETURNS TABLE (
-    "id" INT,
-    "leader_id" INT,
-    "term" bigint,
-    "online" bool,
-    "state" TEXT,
-    "last_known_state" TEXT,
-    "since_last_hb" interval
-)
-STRICT STABLE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'status_wrapper';
-
-CREATE FUNCTION "switchover"(
-    "id" INT,
-    "drain" interval DEFAULT '2 s',
-    "on_drain_timeout" TEXT DEFAULT 'terminate'
-) RETURNS TABLE (
-    "pid" INT,
-    "usename" TEXT,
-    "datname" TEXT,
-    "application_name" TEXT,
-    "age" interval
+    "code" TEXT,
+    "detail" TEXT
 )
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'switchover_wrapper';
+AS 'MODULE_PATHNAME', 'acknowledge_wrapper';
 
-CREATE FUNCTION "topology"() RETURNS TABLE (
-    "id" INT,
-    "site" TEXT,
-    "wal_source" INT,
-    "round_trip" interval,
-    "evicted" bool
-)
-STRICT STABLE PARALLEL SAFE
+CREATE FUNCTION "accept_loss"(
+    "reason" TEXT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'topology_wrapper';
+AS 'MODULE_PATHNAME', 'accept_loss_wrapper';
 
 -- Views over the reading functions, with the names and columns that users of BiHA know.
 
@@ -1107,54 +1155,6 @@ CREATE TABLE biha.upgrade_tasks (
 );
 COMMENT ON TABLE biha.upgrade_tasks IS 'the tasks that bihactl upgrade has left; each is a problem until done_at is set';
 COMMENT ON COLUMN biha.upgrade_tasks.evidence IS 'how the leader recognizes that the task is done';
-
-CREATE FUNCTION "try_client_rules"() RETURNS void
-STRICT VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'try_client_rules_wrapper';
-
-CREATE FUNCTION "try_parameters"() RETURNS TEXT
-STRICT VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'try_parameters_wrapper';
-
-CREATE FUNCTION "unloaded_files"() RETURNS TABLE (
-    "file" TEXT
-)
-STRICT VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'unloaded_files_wrapper';
-
-CREATE FUNCTION "verify"(
-    "databases" TEXT[] DEFAULT NULL,
-    "tables" TEXT[] DEFAULT NULL,
-    "max_rate" bigint DEFAULT 0,
-    "max_lag" interval DEFAULT '30 s',
-    "progress" bool DEFAULT false
-) RETURNS TABLE (
-    "result" TEXT,
-    "node" INT,
-    "kind" TEXT,
-    "database" TEXT,
-    "relation" TEXT,
-    "block" bigint,
-    "count" bigint,
-    "detail" TEXT,
-    "hint" TEXT
-)
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'verify_wrapper';
-
-CREATE FUNCTION "verify_step"(
-    "request" TEXT
-) RETURNS TEXT
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'verify_step_wrapper';
-
-CREATE PROCEDURE biha."wait_for_lsn"("lsn" pg_lsn, "timeout" interval DEFAULT '10 s')
-LANGUAGE c AS 'MODULE_PATHNAME', 'wait_for_lsn_wrapper';
 
 -- Who may do what. Roles belong to the whole server and may exist already; the extension leaves them in
 -- place when it is dropped. The login role biha_replication_user is made by bihactl, with its password.

@@ -20,7 +20,7 @@ jobs:
     timeout-minutes: 90
     # The scenarios need network namespaces and loop devices.
     container: &debian
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --shm-size=12g -v /dev:/dev
     steps:
       - &checkout

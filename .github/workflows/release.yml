@@ -13,7 +13,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 180
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # podman cannot keep its layers in the overlay file system of a container.
       options: --privileged --init -v /dev:/dev -v /var/cache/biha-test
     steps:

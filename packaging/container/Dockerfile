@@ -6,7 +6,7 @@
 ARG DEBIAN=bookworm
 ARG PG_MAJOR=
 ARG BASE_IMAGE=debian:${DEBIAN}-slim
-ARG RUST_IMAGE=rust:1.95-slim-bookworm
+ARG RUST_IMAGE=rust:1.100-slim-bookworm
 ARG OLD_IMAGE=biha
 
 FROM ${RUST_IMAGE} AS toolchain

@@ -115,7 +115,7 @@ fn mark_tables(database: u32, seconds: u64) {
     let analyzed: HashSet<_> =
         select_oids("SELECT DISTINCT starelid FROM pg_statistic").into_iter().collect();
     let mark = |table: &pg_sys::Oid| {
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
         let marked = BackgroundWorker::transaction(|| {
             table_counters::mark_as_modified(*table, analyzed.contains(table))
         });

@@ -20,7 +20,7 @@ use crate::members::psql::Psql;
 use crate::pg::block::{self, Fork, Place, Stored};
 use crate::pg::block_range::BlockRange;
 use crate::pg::task::{Launcher, Task, Urgency};
-use crate::pg::{catalog_files, clock, compat, database_worker, relation};
+use crate::pg::{catalog_files, clock, database_worker, relation};
 use crate::settings::guc;
 
 /// How long a worker may take, and how long a follower waits for the leader.
@@ -69,7 +69,7 @@ fn repair_locked(status: &Status, relation: u32, place: &Place, page: &str) -> R
 /// Can other nodes have this fork of the relation?
 pub fn check(relation: &PgRelation, fork: Fork) -> Result<(), Refusal> {
     let persistence = relation::persistence(relation);
-    match compat::files(relation) {
+    match relation::files(relation) {
         [_, _, 0] => Err(Refusal::NoStorage),
         _ if persistence == pg_sys::RELPERSISTENCE_TEMP => Err(Refusal::Temporary),
         _ if persistence == pg_sys::RELPERSISTENCE_UNLOGGED && fork != Fork::Init => Err(Refusal::Unlogged),
@@ -209,7 +209,7 @@ fn repair_files(place: &Place) -> spi::Result<Result<Repair, Refusal>> {
     };
     let relation = relation::open(found);
     // It may have got other files before it was locked.
-    if compat::files(&relation) != [place.tablespace, place.database, place.file] {
+    if relation::files(&relation) != [place.tablespace, place.database, place.file] {
         return Ok(Err(Refusal::NoRelation));
     }
     let Some(status) = board::status() else { return Ok(Err(Refusal::NotLeading)) };

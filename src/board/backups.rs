@@ -4,7 +4,7 @@ use biha_core::{Lsn, WallTime};
 use biha_health::backups::{BackupChange, BackupRecord, BackupState, Lost};
 use biha_health::choices;
 use biha_health::incidents::Change;
-use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PgLwLock, pg_shmem_init};
 
 use super::incidents;
 use super::shared::{Shared, SharedValue};

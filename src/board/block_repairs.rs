@@ -1,7 +1,7 @@
 //! What the workers that repair corrupt pages answer to the sessions that have started them.
 
 use biha_core::NodeId;
-use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PgLwLock, pg_shmem_init};
 use serde::{Deserialize, Serialize};
 
 use super::shared::{Shared, SharedValue};

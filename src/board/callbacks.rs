@@ -1,7 +1,7 @@
 //! What the agent and the workers that call registered functions tell each other.
 
 use biha_core::{Millis, NodeId, Term};
-use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PgLwLock, pg_shmem_init};
 use serde::{Deserialize, Serialize};
 
 use super::shared::{Shared, SharedValue};

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering::SeqCst};
 
 use biha_core::Millis;
-use pgrx::{PGRXSharedMemory, PgAtomic, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PGRXSharedMemory, PgAtomic, pg_shmem_init};
 
 use crate::pg::{clock, process};
 
@@ -54,7 +54,7 @@ impl ChecksWorker {
     pub fn request(&self, databases: u16) -> u64 {
         let next =
             |last| Some(Request::new(Request(last).number() + 1, Request(last).databases().max(databases)).0);
-        let (Ok(last) | Err(last)) = self.requested.fetch_update(SeqCst, SeqCst, next);
+        let (Ok(last) | Err(last)) = self.requested.try_update(SeqCst, SeqCst, next);
         self.wake();
         Request(last).number() + 1
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicI32, AtomicPtr, AtomicU8, AtomicU64, AtomicUsize};
 
 use biha_core::Millis;
-use pgrx::{PgSharedMemoryInitialization, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PgSharedMemoryInitialization, pg_shmem_init, pg_sys};
 
 use crate::pg::{activity, clock, postmaster, process};
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use biha_core::{CommitRule, SiteRule};
-use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PgLwLock, pg_shmem_init};
 
 use super::shared::{Shared, SharedValue};
 

@@ -1,7 +1,7 @@
 //! Which members must have flushed this leader's WAL before a consumer outside of the cluster receives it.
 
 use biha_core::ConsumerRule;
-use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PgLwLock, pg_shmem_init};
 
 use super::shared::{Shared, SharedValue};
 

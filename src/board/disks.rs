@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicI32, AtomicU32, AtomicU64};
 
-use pgrx::{PGRXSharedMemory, PgAtomic, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PGRXSharedMemory, PgAtomic, pg_shmem_init};
 
 /// What the agent's thread that probes the disks has found. These are atomics because that thread may hang with the
 /// disk, and must not hold a lock then. It could not use an LWLock anyway: only the main thread of a process may call

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicU32;
 use biha_core::Millis;
 use biha_health::Problem;
 use biha_health::checks::Results;
-use pgrx::{PgAtomic, PgLwLock, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PgAtomic, PgLwLock, pg_shmem_init};
 use serde::{Deserialize, Serialize};
 
 use super::shared::{Shared, SharedValue};

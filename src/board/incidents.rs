@@ -9,7 +9,7 @@ use biha_core::{DoubtChange, WallTime};
 use biha_health::backups::BackupRecord;
 use biha_health::choices::Choices;
 use biha_health::incidents::{Change, Incidents, Rollback};
-use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PgLwLock, pg_shmem_init};
 use serde::{Deserialize, Serialize};
 
 use super::shared::{Shared, SharedValue};

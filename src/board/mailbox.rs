@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::SeqCst;
 
 use biha_core::{Command, CommandError, CommandResult, RequestId};
-use pgrx::{PGRXSharedMemory, PgLwLock, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PGRXSharedMemory, PgLwLock, pg_shmem_init};
 
 use super::latches;
 use super::shared::Encoded;

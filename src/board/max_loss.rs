@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
 use biha_core::{Allowance, LossRule, LossWindow, Lsn, MaxLoss, Millis};
-use pgrx::{PGRXSharedMemory, PgLwLock, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PGRXSharedMemory, PgLwLock, pg_shmem_init};
 use serde::{Deserialize, Serialize};
 
 use super::shared::Encoded;

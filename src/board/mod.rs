@@ -7,10 +7,6 @@
 //! Single words are atomics, each struct with its reason. Everything longer is a [`shared::Encoded`] value behind an LWLock.
 //! Values are encoded before the lock is taken and decoded after it is released: while it is held bytes are copied, or a short
 //! list is edited, so that no ERROR can be raised there.
-#![cfg_attr(
-    feature = "pg19",
-    allow(unused_imports, reason = "only the older pgrx needs imports for `pg_shmem_init`")
-)]
 
 mod agent;
 pub mod backups;

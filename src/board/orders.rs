@@ -4,7 +4,7 @@
 //! waits for something.
 
 use biha_core::{Order, OrderId, OrderResult};
-use pgrx::{PGRXSharedMemory, PgLwLock, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PGRXSharedMemory, PgLwLock, pg_shmem_init};
 
 use super::latches;
 use super::shared::Encoded;

@@ -1,7 +1,7 @@
 //! The state of the cluster's secrets: what the controller knows, what a worker has found in the catalog, and a session's request.
 
 use biha_io::secrets::{Login, Overview, Request};
-use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PgLwLock, pg_shmem_init};
 
 use super::shared::{Encoded, Shared, SharedValue};
 

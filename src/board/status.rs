@@ -8,7 +8,7 @@ use biha_core::{
     MissingWal, NodeError, NodeId, NodeState, Position, ProbeFailure, ReplayOutlook, Stamp, Standing,
     SyncRule, Term, ancestry,
 };
-use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PgLwLock, pg_shmem_init};
 use serde::{Deserialize, Serialize};
 
 use super::max_loss::Exposure;

@@ -2,7 +2,7 @@
 
 pub use biha_core::RepairCheck;
 use biha_core::Standing;
-use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PgLwLock, pg_shmem_init};
 
 use super::Status;
 use super::shared::{Shared, SharedValue};

@@ -62,7 +62,7 @@ fn run(excused: &BTreeSet<String>, period: Duration) -> Failures {
 }
 
 fn is_interrupted() -> bool {
-    pgrx::check_for_interrupts!();
+    pgrx::check_for_interrupts();
     wait::stop_requested()
 }
 

@@ -49,7 +49,7 @@ pub fn run_now(databases: u16) -> Option<Results> {
             return None;
         }
         wait::latch(POLL_INTERVAL);
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
     }
     Some(board::health::checks().results)
 }
@@ -230,7 +230,7 @@ pub fn main(trial: Trial) {
     };
     let mut record = DatabaseRecord::read();
     while shared().latch.load(SeqCst) == process::my_latch() {
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
         let request = shared().unanswered();
         worker::reload_if_told();
         let Some(status) = board::status() else {

@@ -133,7 +133,7 @@ impl Attempt<'_> {
         }
         let Some(Choice { source, page }) = self.install()? else { return Ok(None) };
         // The leader's own page may have changed since the members have answered, so theirs are not compared with it.
-        let newest = Some(&*page).filter(|_| source.is_some_and(|id| id != self.node));
+        let newest = source.is_some_and(|id| id != self.node).then_some(&*page);
         Ok(Some(Repair { damaged: self.damaged_nodes(newest), source }))
     }
 

@@ -34,7 +34,7 @@ impl Waiter<'_> {
             }
             Waiter::Session => {
                 wait::until(timeout, || {
-                    pgrx::check_for_interrupts!();
+                    pgrx::check_for_interrupts();
                     is_done()
                 });
             }

@@ -266,14 +266,18 @@ impl Locked {
     pub fn page(&self) -> Box<Page> {
         let mut page = Page::empty();
         // SAFETY: the buffer is pinned and locked, and as large as a page.
-        unsafe { ptr::copy_nonoverlapping(pg_sys::BufferGetPage(self.0).cast(), page.0.as_mut_ptr(), SIZE) };
+        unsafe {
+            ptr::copy_nonoverlapping(pg_sys::BufferGetPage!(self.0).get().cast(), page.0.as_mut_ptr(), SIZE)
+        };
         page
     }
 
     /// Gives the buffer another page, without a word in the WAL.
     pub fn fill(&mut self, page: &Page) {
         // SAFETY: as in `page`. The lock is an exclusive one.
-        unsafe { ptr::copy_nonoverlapping(page.0.as_ptr(), pg_sys::BufferGetPage(self.0).cast(), SIZE) };
+        unsafe {
+            ptr::copy_nonoverlapping(page.0.as_ptr(), pg_sys::BufferGetPage!(self.0).get().cast(), SIZE)
+        };
     }
 
     /// Writes the page to the file, if it is newer than that.
@@ -287,7 +291,7 @@ impl Locked {
     /// The image has the checksum 0, so that each node can tell its buffer from one that was read from a damaged file.
     pub fn log(self) -> Lsn {
         // SAFETY: the buffer is pinned and locked exclusively. PostgreSQL computes the checksum when it writes the page.
-        unsafe { pg_sys::BufferGetPage(self.0).byte_add(CHECKSUM).write_bytes(0, size_of::<u16>()) };
+        unsafe { pg_sys::BufferGetPage!(self.0).get().byte_add(CHECKSUM).write_bytes(0, size_of::<u16>()) };
         let end = self.log_whole_page();
         self.write();
         self.release();

@@ -91,7 +91,7 @@ pub fn copy_if_dirty(place: &Place, page: &mut Page) -> bool {
             return false;
         }
         compat::lock_buffer(buffer, compat::BufferLock::Shared);
-        *page.bytes_mut() = pg_sys::BufferGetPage(buffer).cast::<[u8; SIZE]>().read();
+        *page.bytes_mut() = pg_sys::BufferGetPage!(buffer).get().cast::<[u8; SIZE]>().read();
         pg_sys::UnlockReleaseBuffer(buffer);
         true
     }

@@ -67,7 +67,7 @@ fn find(place: &Place) -> Option<u32> {
     }
     let (_, pg_class) = *map.iter().find(|(catalog, _)| *catalog == pg_sys::RelationRelationId.to_u32())?;
     for block in 0.. {
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
         let rows = Place { file: pg_class, fork: Fork::Main, block, ..*place };
         let buffer = match block::read_file(&rows) {
             Stored::Nothing => break,
@@ -88,13 +88,14 @@ fn find_in_page(buffer: &Locked, file: u32) -> Option<u32> {
     // SAFETY: the buffer is pinned and locked, and holds a valid page of pg_class. The data of each normal item begins with the
     // fixed-length columns of `FormData_pg_class`.
     unsafe {
-        let page = pg_sys::BufferGetPage(buffer.id());
-        (1..=pg_sys::PageGetMaxOffsetNumber(page)).find_map(|offset| {
-            let item = pg_sys::PageGetItemId(page, offset);
+        let page = pg_sys::BufferGetPage!(buffer.id()).get();
+        let last = pg_sys::PageGetMaxOffsetNumber!(page).get() as pg_sys::OffsetNumber;
+        (1..=last).find_map(|offset| {
+            let item = pg_sys::PageGetItemId!(page, offset).get();
             if (*item).lp_flags() != pg_sys::LP_NORMAL {
                 return None;
             }
-            let header = pg_sys::PageGetItem(page, item).cast::<pg_sys::HeapTupleHeaderData>();
+            let header = pg_sys::PageGetItem!(page, item).get().cast::<pg_sys::HeapTupleHeaderData>();
             let row = header.byte_add((*header).t_hoff.into()).cast::<pg_sys::FormData_pg_class>();
             let mut tuple = pg_sys::HeapTupleData {
                 t_len: (*item).lp_len(),

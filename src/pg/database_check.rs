@@ -201,7 +201,7 @@ fn poll<T>(timeout: Duration, mut attempt: impl FnMut() -> Option<T>) -> Option<
             return result;
         }
         wait::latch(POLL_INTERVAL);
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
     }
 }
 

@@ -22,7 +22,7 @@ pub fn pending() -> bool {
 pub fn check() {
     #[pg_guard]
     extern "C-unwind" fn process() {
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
     }
     // SAFETY: as in `pending`.
     if unsafe { (&raw const pg_sys::InterruptPending).read_volatile() } != 0 {

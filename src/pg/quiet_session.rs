@@ -35,7 +35,7 @@ pub struct Plans(HashMap<String, OwnedPreparedStatement>);
 /// Runs a query with one column of text, in a transaction of its own.
 pub fn texts(Plans(plans): &mut Plans, query: &str) -> Result<Vec<String>, Diagnostic> {
     let mut select = || -> spi::Result<Vec<String>> {
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
         if plans.len() >= MAX_PLANS {
             plans.clear();
         }

@@ -187,7 +187,7 @@ fn scan<Row: Columns, Key: Ord>(
     for _ in 0..2 {
         blocks = count(blocks)?;
         for block in 0..blocks {
-            pgrx::check_for_interrupts!();
+            pgrx::check_for_interrupts();
             let corrupt = |why: &dyn std::fmt::Display| {
                 format!("block {block} of \"{}\" is corrupt: {why}", path.display())
             };

@@ -8,8 +8,14 @@ pub fn open(oid: pg_sys::Oid) -> PgRelation {
     unsafe { PgRelation::with_lock(oid, pg_sys::AccessShareLock as pg_sys::LOCKMODE) }
 }
 
+/// Tablespace, database and name of the relation's files.
+pub fn files(relation: &PgRelation) -> [u32; 3] {
+    // SAFETY: the relation is open, and nothing calls PostgreSQL while the reference exists.
+    super::compat::files(unsafe { &*relation.as_ptr() })
+}
+
 /// `pg_class.relpersistence`.
 pub fn persistence(relation: &PgRelation) -> u8 {
     // SAFETY: the row of pg_class belongs to the open relation.
-    unsafe { (*relation.rd_rel).relpersistence as u8 }
+    unsafe { (*(*relation.as_ptr()).rd_rel).relpersistence as u8 }
 }

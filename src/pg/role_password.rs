@@ -27,10 +27,10 @@ pub fn overwrite(role: &str, old: &str, new: &str) -> bool {
         let table = pg_sys::table_open(pg_sys::AuthIdRelationId, lock);
         let buffer = pg_sys::ReadBuffer(table, block);
         super::compat::lock_buffer(buffer, super::compat::BufferLock::Exclusive);
-        let page = pg_sys::BufferGetPage(buffer);
-        let item = pg_sys::PageGetItemId(page, offset);
+        let page = pg_sys::BufferGetPage!(buffer).get();
+        let item = pg_sys::PageGetItemId!(page, offset).get();
         let row = slice::from_raw_parts_mut(
-            pg_sys::PageGetItem(page, item).cast::<u8>(),
+            pg_sys::PageGetItem!(page, item).get().cast::<u8>(),
             (*item).lp_len() as usize,
         );
         let found = row.windows(old.len()).position(|bytes| bytes == old.as_bytes());

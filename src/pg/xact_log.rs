@@ -268,7 +268,8 @@ mod tests {
         fs::write(directory.path().join("0FFF"), last_file).unwrap();
         fs::write(directory.path().join("0000"), [0b01_01_01_01; SIZE]).unwrap();
         let mut log = StoredLog { directory: directory.path().into(), ..StoredLog::default() };
-        let mut found = log.commits_before(10, &RangeInclusiveSet::from([8..=20])).unwrap();
+        let mut found =
+            log.commits_before(10, &RangeInclusiveSet::from_iter(std::iter::once(8..=20))).unwrap();
         found.sort_by_key(Commits::first);
         assert_eq!(found, [Commits { last: 9, count: 8 }, Commits { last: u32::MAX, count: 2 }]);
     }

@@ -53,7 +53,7 @@ pub fn delay_idle_orphan() {
 fn remaining_delay() -> Option<Duration> {
     let (end, now) = (&board::gate().exits_delayed_until, clock::boottime());
     let delay = || if clients::sessions().nth(FEW_SESSIONS).is_some() { DELAY } else { 0 };
-    let _ = end.fetch_update(SeqCst, SeqCst, |end| (end == 0).then(|| now + delay()));
+    let _ = end.try_update(SeqCst, SeqCst, |end| (end == 0).then(|| now + delay()));
     end.load(SeqCst).checked_sub(now).filter(|ms| *ms > 0).map(Duration::from_millis)
 }
 

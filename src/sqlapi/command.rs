@@ -42,7 +42,7 @@ pub(super) fn when_free(mut give: impl FnMut() -> CommandResult) -> CommandResul
             return result;
         }
         wait::latch(BUSY_RETRY_INTERVAL);
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) fn ask(command: &Command) -> CommandResult {
                 return Err(CommandError::Unknown);
             }
             wait::latch(left.min(Duration::from_millis(500)));
-            pgrx::check_for_interrupts!();
+            pgrx::check_for_interrupts();
         }
     })
     .catch_others(|cause| {

@@ -133,7 +133,7 @@ fn await_true(member: NodeId, query: &str) -> Result<(), Diagnostic> {
             return Ok(());
         }
         wait::latch(POLL_INTERVAL);
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
     }
     Err(failure!("It has not applied the change within {} s.", MEMBER_TIMEOUT.as_secs()))
 }
@@ -146,7 +146,7 @@ fn ask(member: NodeId, query: &str) -> Result<String, Diagnostic> {
 /// The wait must not delay a cancel or a shutdown.
 fn wait_for(mut holds: impl FnMut() -> bool) {
     wait::until(MEMBER_TIMEOUT, || {
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
         holds()
     });
 }

@@ -80,7 +80,7 @@ fn read_set(number: usize, set: &Set, rows: &mut Vec<Lost>) -> Result<(), Diagno
             rows.push(Lost { set: number, timeline, transaction, lsn: record.start });
         }
         if step % RECORDS_PER_CHECK == 0 {
-            pgrx::check_for_interrupts!();
+            pgrx::check_for_interrupts();
         }
     }
     Ok(())

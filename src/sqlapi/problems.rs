@@ -140,6 +140,6 @@ fn acknowledge_listed(list: impl Fn() -> Vec<Problem>) -> spi::Result<Vec<Proble
             }
         }
         wait::latch(POLL_INTERVAL);
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
     }
 }

@@ -17,7 +17,7 @@ use crate::members::block_repair::{self, Reasons};
 use crate::members::block_state::BlockState;
 use crate::pg::block::{self, Fork, Place, Stored};
 use crate::pg::text::Text;
-use crate::pg::{compat, page_scan, recovery, wait};
+use crate::pg::{page_scan, recovery, relation, wait};
 
 /// The greatest number of a block (`MaxBlockNumber`, block.h).
 const LAST_BLOCK: u32 = u32::MAX - 1;
@@ -33,7 +33,7 @@ fn repair_block(
 ) -> TableIterator<'static, (name!(node_id, i32), name!(damage, String), name!(source_id, Option<i32>))> {
     let fork = fork.as_deref();
     let relation = require("relation", relation);
-    let [tablespace, database, file] = compat::files(&relation);
+    let [tablespace, database, file] = relation::files(&relation);
     let place = Place { tablespace, database, file, fork: valid_fork(fork), block: valid_block(block) };
     let page = block_repairs::name(&relation, &place);
     if let Err(refusal) = block_repairs::check(&relation, place.fork) {
@@ -77,7 +77,7 @@ fn repair_block_of_file(
             ),
         }
         wait::latch(Duration::from_millis(5));
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
     }
 }
 
@@ -111,7 +111,7 @@ fn damaged_blocks(
     let mut found = Vec::new();
     if require("scan", scan) {
         let pause = || {
-            pgrx::check_for_interrupts!();
+            pgrx::check_for_interrupts();
         };
         if let Err(error) = page_scan::scan(|place| found.extend(lasting_damage(place)), pause) {
             error_with_hint(
@@ -137,7 +137,7 @@ fn damaged_blocks(
 
 /// The row of `damaged_blocks()` for a block, if its page is damaged and the next checkpoint would not change that.
 fn lasting_damage(place: Place) -> Option<(String, i64, String)> {
-    pgrx::check_for_interrupts!();
+    pgrx::check_for_interrupts();
     let why = BlockState::after_write(&place)?.damage()?.to_owned();
     Some((place.relation_path().display().to_string(), i64::from(place.block), why))
 }

@@ -87,7 +87,7 @@ fn wait_for(timeout: Duration, is_met: impl Fn(&Overview) -> bool) -> Overview {
             ),
             _ => wait::latch(POLL_INTERVAL),
         }
-        check_for_interrupts!();
+        check_for_interrupts();
     }
 }
 

@@ -203,7 +203,7 @@ fn end(ended: &Ended, called_off: &CommandResult) -> ! {
     };
     if let Ended::Interrupted = ended {
         PgTryBuilder::new(|| {
-            pgrx::check_for_interrupts!();
+            pgrx::check_for_interrupts();
         })
         .catch_others(|cause| {
             let (CaughtError::PostgresError(report) | CaughtError::ErrorReport(report)) = &cause else {

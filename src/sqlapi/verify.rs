@@ -32,7 +32,7 @@ struct Session {
 
 impl Caller for Session {
     fn check_canceled(&self) -> Result<(), Error> {
-        check_for_interrupts!();
+        check_for_interrupts();
         if interrupts::client_is_gone() { Err(Error::Canceled) } else { Ok(()) }
     }
 

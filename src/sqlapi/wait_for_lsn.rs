@@ -63,7 +63,7 @@ fn wait_for_lsn(lsn: Option<i64>, timeout: Option<Interval>, call: pg_sys::Funct
             );
         }
         wait::latch(pause.min(left));
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
         pause = (pause * 2).min(MAX_BACKOFF);
     }
 }

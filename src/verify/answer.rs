@@ -154,7 +154,7 @@ struct Reader {
 
 impl Reader {
     fn read(&mut self, item: Item) -> Reading {
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
         if item.target == Target::Transactions {
             return Reading::new(transactions(item, &mut self.pages.log));
         }

@@ -214,7 +214,7 @@ impl TableClaim {
         let blocks = first.block..first.block + (file.metadata()?.len() / block::SIZE as u64) as u32;
         let replaced = match repair {
             Repair::Rewind(footprint, _) => footprint.relations.get(&locator).map(|touched| &touched.blocks),
-            Repair::Reclone(_) => Some(&RangeInclusiveSet::from([0..=u32::MAX])),
+            Repair::Reclone(_) => Some(&RangeInclusiveSet::from_iter(std::iter::once(0..=u32::MAX))),
         };
         let is_replaced = |block: &u32| replaced.is_some_and(|blocks| blocks.contains(block));
         let read = |block: u32, page: &mut Page| {
@@ -258,7 +258,7 @@ impl TableClaim {
         }
         for claim in self.pages.iter().take_while(|claim| claim.block < count) {
             let block = claim.block;
-            pgrx::check_for_interrupts!();
+            pgrx::check_for_interrupts();
             let mut result = pages.read(&place(block), &mut page);
             for pause in REREAD_PAUSES {
                 result = result.or_else(|_| {
@@ -287,7 +287,7 @@ fn may_follow_truncation(unused: Place, horizon: Lsn) -> bool {
     let (mut pages, mut page, count) =
         (LivePages::new(), Page::empty(), live_pages::block_count(&unused).unwrap_or(0));
     let is_new = |block| {
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
         (pages.read(&Place { block, ..unused }, &mut page).is_ok() && page.has_content())
             .then(|| page.lsn() > horizon)
     };
@@ -308,7 +308,7 @@ pub fn check(claims: &Claims) -> Vec<Objection> {
         if let Some(reader) = history.and_then(|history| WalReader::new(Files::of_server(wal::DIR), history))
         {
             remove_explained(&mut objections, reader, fork, || {
-                pgrx::check_for_interrupts!();
+                pgrx::check_for_interrupts();
             });
         }
     }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use biha_io::https::{Files, Unusable};
 use rustls::ServerConfig;
-use rustls::crypto::ring;
 use rustls::sign::SingleCertAndKey;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -68,7 +67,7 @@ fn load(files: &Files) -> Result<ServerConfig, Complaint> {
         hint: format!("{hint} Then reload the configuration."),
     };
     let resolver = SingleCertAndKey::from(files.load().map_err(complain)?);
-    ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    ServerConfig::builder_with_provider(biha_io::crypto_provider())
         .with_safe_default_protocol_versions()
         .map(|builder| builder.with_no_client_auth().with_cert_resolver(Arc::new(resolver)))
         .map_err(|error| Complaint {

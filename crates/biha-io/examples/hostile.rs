@@ -277,7 +277,7 @@ fn waits(socket: &Socket) -> bool {
 /// With a certificate of another cluster's authority.
 fn foreign() -> ClientConfig {
     let (certificate, key) = Authority::new().issue(&certificate_name(support::CLUSTER, NodeId(2)));
-    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    ClientConfig::builder_with_provider(biha_io::crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .dangerous()

@@ -91,7 +91,7 @@ pub fn is_own_authority(authority: &Certificate, cluster: ClusterId) -> bool {
 pub fn is_issued_by(certificate: &str, authorities: &str) -> bool {
     let (chain, authorities) = (parse(certificate), parse(authorities));
     let anchors: Vec<_> = authorities.iter().flat_map(webpki::anchor_from_trusted_cert).collect();
-    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+    let algorithms = crate::crypto_provider().signature_verification_algorithms.all;
     let usage = webpki::KeyUsage::client_auth();
     chain.first().and_then(|own| webpki::EndEntityCert::try_from(own).ok()).is_some_and(|own| {
         own.verify_for_usage(algorithms, &anchors, &chain[1..], UnixTime::now(), usage, None, None).is_ok()

@@ -72,7 +72,7 @@ impl Magic {
     /// writes.
     pub fn read(bytes: &[u8]) -> Result<Magic, MagicError> {
         let wide = |unit: fn([u8; 2]) -> u16| {
-            let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
+            let units: Vec<u16> = bytes.as_chunks().0.iter().map(|pair| unit(*pair)).collect();
             String::from_utf16_lossy(&units)
         };
         let text = match bytes {

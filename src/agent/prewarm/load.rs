@@ -147,7 +147,7 @@ impl Load {
     }
 
     fn expect_wanted(&self) -> Result<(), Stop> {
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
         if interrupts::client_is_gone() {
             Err(Stop::ClientGone)
         } else if board::gate().leader.load(SeqCst) != self.leader.0 {

@@ -55,7 +55,7 @@ pub fn main(argument: &str) {
 /// Waits until the next batch may be read. Returns false if it is no longer wanted.
 fn await_turn(queue: &Queue, due: Instant) -> bool {
     loop {
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
         if queue.header().is_closed.load(SeqCst) || !recovery::in_progress() {
             return false;
         }

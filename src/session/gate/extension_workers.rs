@@ -40,7 +40,7 @@ pub fn await_open(reserve: Millis) -> bool {
             return true;
         }
         wait::latch(Duration::from_millis(POLL_INTERVAL));
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
     }
     false
 }

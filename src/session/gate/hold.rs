@@ -86,7 +86,7 @@ extern "C-unwind" fn await_release() {
             if interrupts::termination_pending() {
                 report::refuse_held_if_leaving();
             }
-            pgrx::check_for_interrupts!();
+            pgrx::check_for_interrupts();
         }
         let was_let_through = !slot.open_if_held();
         if was_let_through {

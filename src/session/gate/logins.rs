@@ -27,6 +27,6 @@ pub fn await_leader() {
     let (gate, end) = (board::gate(), clock::boottime() + LIMIT);
     while !gate.seems_open() && clock::boottime() < gate.logins_wait_until.load(SeqCst).min(end) {
         wait::latch(POLL_INTERVAL);
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
     }
 }

@@ -140,7 +140,7 @@ fn wait_until_open(reserve: Millis) -> Option<u64> {
             GateState::Open(_) | GateState::Expired if clock::boottime() < end => {
                 waited = true;
                 wait::latch(Duration::from_millis(POLL_INTERVAL));
-                pgrx::check_for_interrupts!();
+                pgrx::check_for_interrupts();
             }
             _ => break None,
         }

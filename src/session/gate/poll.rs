@@ -28,7 +28,7 @@ pub fn before_commit(holds: impl Fn() -> bool) {
     while must_wait() {
         board::commits().note_wait(begun);
         wait::latch(Duration::from_millis(backoff(clock::boottime() - begun)));
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
     }
     // The latch was reset here. Whoever set it may have meant PostgreSQL's own code.
     process::set_latch(process::my_latch());

@@ -35,6 +35,6 @@ pub fn settle() -> bool {
             return false;
         }
         wait::latch(POLL_INTERVAL);
-        pgrx::check_for_interrupts!();
+        pgrx::check_for_interrupts();
     }
 }

@@ -79,7 +79,7 @@ pub fn begin() {
         xact::commit_synchronously();
     }
     hold_signals();
-    pgrx::check_for_interrupts!();
+    pgrx::check_for_interrupts();
 }
 
 /// [`begin`] for a session that waits for standbys by its own setting. It is for a caller without pgrx's error boundary.

@@ -94,12 +94,12 @@ extern "C-unwind" fn take_turns() {
         // A turn that this session could not await would only delay the other sessions.
         let taken = commits
             .last_turn
-            .fetch_update(Relaxed, Relaxed, |last| Some(next(last)).filter(|end| *end <= deadline));
+            .try_update(Relaxed, Relaxed, |last| Some(next(last)).filter(|end| *end <= deadline));
         let Ok(last) = taken else { break };
         DEBT.accounted.fetch_add(bytes, Relaxed);
         while let (Some(remaining @ 1..), Some(_)) = (next(last).checked_sub(clock::boottime()), limit()) {
             wait::latch(Duration::from_millis(remaining.min(POLL_INTERVAL)));
-            pgrx::check_for_interrupts!();
+            pgrx::check_for_interrupts();
         }
         commits.throttled_ms.fetch_add(clock::boottime() - now, Relaxed);
     }

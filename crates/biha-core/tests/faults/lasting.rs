@@ -17,7 +17,7 @@ impl Run {
     pub fn lead_beside_lasting_faults(&mut self) -> Result<(), String> {
         let Some(leader) = self.leader().filter(|_| !self.is_excused()) else { return Ok(()) };
         let standbys = self.newest_config().settings.full_sync_standbys() as usize;
-        let without = Some(leader).filter(|_| !self.rng.one_in(4));
+        let without = (!self.rng.one_in(4)).then_some(leader);
         let healthy = self.some_majority(without, |wal_voters| wal_voters > standbys);
         let healthy = healthy.filter(|healthy| healthy.len() < self.cluster.hosts.len());
         let Some(healthy) = healthy else { return Ok(()) };

@@ -60,7 +60,7 @@ impl Args {
 
     /// Takes all other words.
     pub fn rest(&mut self) -> Vec<String> {
-        self.words.drain(..).collect()
+        std::mem::take(&mut self.words)
     }
 
     pub fn text(&mut self, key: &str) -> Option<String> {

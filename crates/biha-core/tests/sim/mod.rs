@@ -360,7 +360,7 @@ impl Cluster {
             Output::PersistStop(known) => {
                 let forgets = self.mutated(Mutation::StopForgotten);
                 let disk = &mut self.host_mut(id).disk;
-                disk.hard.at_stop = Some(known).filter(|_| !disk.full && !forgets);
+                disk.hard.at_stop = (!disk.full && !forgets).then_some(known);
             }
             Output::CommitRule(rule) => self.host_mut(id).rule = *rule,
             Output::Send(envelope) => self.send(id, envelope),

@@ -302,7 +302,7 @@ impl Cluster {
             return self.acknowledge_within(id, rule.bound);
         }
         let Some(enough) = self.flushed_by_enough(id) else { return };
-        let sites = Some(&host.rule.sites).filter(|_| !self.mutated(Mutation::SitesNotAwaited));
+        let sites = (!self.mutated(Mutation::SitesNotAwaited)).then_some(&host.rule.sites);
         let is_done = |commit: &&Waiting| {
             let has = |server: &Server| {
                 server.receiver == Some(id) && server.streaming && server.on_disk >= commit.at

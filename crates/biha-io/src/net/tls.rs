@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use biha_core::{ClusterId, NodeId};
 use rustls::client::Resumption;
-use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
@@ -101,7 +100,7 @@ impl TlsConfig {
         let own = chain[0].clone();
         let key = PrivateKeyDer::from_pem_slice(key)
             .map_err(|e| TlsError::Pem { what: "private key", why: e.to_string() })?;
-        let provider = Arc::new(ring::default_provider());
+        let provider = crate::crypto_provider();
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
             .build()
             .map_err(|e| TlsError::Authority(e.to_string()))?;

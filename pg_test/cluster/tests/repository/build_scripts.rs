@@ -1,4 +1,4 @@
-//! The scripts that no other ordinary test runs agree with the manifest and with cargo's directories.
+//! The scripts that no other ordinary test runs agree with cargo's directories.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -19,24 +19,12 @@ fn scratch(name: &str) -> Result<PathBuf> {
 }
 
 #[test]
-fn cargo_reads_the_manifest_for_postgresql_19() -> Result<()> {
-    let target = scratch("pg19")?;
-    let mut cargo = script("cargo-pg19");
-    let metadata = run(cargo
-        .args(["metadata", "--no-deps", "--offline", "--format-version=1"])
-        .env("CARGO_TARGET_DIR", &target));
-    fs::remove_dir_all(target)?;
-    assert!(metadata?.contains("pgrx/pg19"));
-    Ok(())
-}
-
-#[test]
 fn the_bindings_are_generated_again_only_after_an_update_of_postgresql() -> Result<()> {
     let built = scratch("bindings")?;
-    let (pg_config, fingerprint) = (built.join("pg_config"), built.join(".fingerprint/pgrx-pg-sys-0123"));
+    let (pg_config, bindings) = (built.join("pg_config"), built.join("build/pgrx-pg-sys/0123"));
     fs::write(&pg_config, "#!/bin/sh\necho \"PostgreSQL $MINOR\"\n")?;
     fs::set_permissions(&pg_config, fs::Permissions::from_mode(0o755))?;
-    fs::create_dir_all(&fingerprint)?;
+    fs::create_dir_all(&bindings)?;
     let mut kept = Vec::new();
     for version in ["15.1", "15.1", "15.2"] {
         let mut library = script("library");
@@ -45,7 +33,7 @@ fn the_bindings_are_generated_again_only_after_an_update_of_postgresql() -> Resu
             .args(["test", "true"])
             .env("PGRX_PG_CONFIG_PATH", &pg_config)
             .env("MINOR", version))?;
-        kept.push(fingerprint.exists());
+        kept.push(bindings.exists());
     }
     fs::remove_dir_all(built)?;
     assert_eq!(kept, [true, true, false]);

@@ -70,7 +70,7 @@ fn too_little(bytes: u64, held: Held, machine: Machine) -> Option<String> {
     // Whatever the machine has, the running server lives with as much. A new version may need a little more.
     let is_more = bytes > held + held / 8;
     let limits = [
-        (Some(machine.total).filter(|_| is_more), "this machine has"),
+        (is_more.then_some(machine.total), "this machine has"),
         (machine.group.filter(|_| is_more), "its control group may use"),
         (machine.left.map(|left| left + held), "with vm.overcommit_memory = 2 the kernel gives"),
     ];

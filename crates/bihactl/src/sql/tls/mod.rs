@@ -73,7 +73,7 @@ impl Tls {
         host: &str,
         identity: Option<CertifiedKey>,
     ) -> Result<Tls> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = biha_io::crypto_provider();
         let mut versions = rustls::ALL_VERSIONS.to_vec();
         versions.retain(|version| !options.excluded_versions.contains(version));
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))

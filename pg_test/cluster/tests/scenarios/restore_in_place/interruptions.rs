@@ -66,7 +66,7 @@ fn kill_at(cluster: &Cluster, mistake: &Mistake, victim: Victim, index: usize) -
         Victim::Followers => cluster.others(leader.id),
     };
     killed.iter().try_for_each(|node| node.kill_all())?;
-    let command = Some(command).filter(|_| victim == Victim::Followers);
+    let command = (victim == Victim::Followers).then_some(command);
     // The stopped process may be among the killed processes.
     process::signal(stopped, Signal::CONT).ok();
     killed.iter().try_for_each(|node| node.start_unawaited())?;

@@ -4,7 +4,6 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer, KeyIdMethod,
     KeyPair, RevokedCertParams, date_time_ymd,
 };
-use rustls::crypto::ring::default_provider;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
 
@@ -132,7 +131,7 @@ fn the_common_name_counts_without_an_alternative_name_of_the_hosts_type() {
 fn a_server_must_have_the_key_of_its_certificate() {
     let leaf = make("db", None, |_| ());
     let handshake = |key: &KeyPair, version| -> Result<()> {
-        let provider = Arc::new(default_provider());
+        let provider = biha_io::crypto_provider();
         let key = provider.key_provider.load_private_key(key.serialize_der().try_into().expect("a key"))?;
         let identity = SingleCertAndKey::from(CertifiedKey::new(ders(&[&leaf]), key));
         let server =

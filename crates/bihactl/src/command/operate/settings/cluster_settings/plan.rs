@@ -273,7 +273,7 @@ fn faults(config: &ClusterConfig) -> [Option<String>; 5] {
     let commits = ChosenCommits::of(settings);
     let is_derived = commits.standbys.is_none();
     let awaited =
-        Some(settings.full_sync_standbys()).filter(|_| !is_derived || commits.when == WhenUnavailable::Wait);
+        (!is_derived || commits.when == WhenUnavailable::Wait).then(|| settings.full_sync_standbys());
     let with_wal = config.members.values().filter(|member| member.can_vote && member.mode != Mode::Referee);
     let (is_lossless, why) = config.lossless();
     [
