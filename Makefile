@@ -19,7 +19,7 @@ help:
 # This is looked up at each use, because `make deps` may have to install PostgreSQL first.
 PG_CONFIG ?= $(shell scripts/build/pg-config)
 # A new value makes pgrx generate its bindings again. This value is the same in every checkout, so the cached bindings remain valid.
-PGRX_PG_CONFIG_PATH ?= $(shell command -v $(PG_CONFIG))
+PGRX_PG_CONFIG_PATH ?= $(shell scripts/build/pgrx-pg-config $(PG_CONFIG))
 PG         = pg$(shell $(PG_CONFIG) --version 2>/dev/null | sed -E 's/^PostgreSQL ([0-9]+).*/\1/')
 CARGO     ?= cargo
 VERSION    = $(shell sed -n "s/^default_version = '\(.*\)'/\1/p" biha.control)
@@ -171,14 +171,14 @@ fmt:
 	$(CARGO) fmt --all
 
 # With the examples, rustdoc takes the dependencies as clippy has just checked them. The program bihactl is omitted, because it has the
-# name of its library, whose pages it would overwrite.
+# name of its library, whose pages it would overwrite. PG_CONFIG is unset as in scripts/build/library.
 .PHONY: lint
 lint: deps
 	scripts/build/lint-scripts
 	scripts/build/linter actionlint .github/workflows/*.yml
 	@scripts/build/dependency-cache restore $(TARGET)/debug
-	$(CARGO) clippy --workspace --all-targets $(FEATURES),pg_test,biha-cluster-tests/suite -- -D warnings
-	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --no-deps --document-private-items $(FEATURES),pg_test,biha-cluster-tests/suite \
+	env -u PG_CONFIG $(CARGO) clippy --workspace --all-targets $(FEATURES),pg_test,biha-cluster-tests/suite -- -D warnings
+	env -u PG_CONFIG RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --no-deps --document-private-items $(FEATURES),pg_test,biha-cluster-tests/suite \
 	    --lib --examples --bin bench --bin chaos --bin demo --bin suite
 	@scripts/build/dependency-cache save $(TARGET)/debug
 	scripts/build/deny bans licenses sources

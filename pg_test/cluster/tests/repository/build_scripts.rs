@@ -1,4 +1,4 @@
-//! The scripts that no other ordinary test runs agree with cargo's directories.
+//! The scripts that prepare a build.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -19,23 +19,20 @@ fn scratch(name: &str) -> Result<PathBuf> {
 }
 
 #[test]
-fn the_bindings_are_generated_again_only_after_an_update_of_postgresql() -> Result<()> {
-    let built = scratch("bindings")?;
-    let (pg_config, bindings) = (built.join("pg_config"), built.join("build/pgrx-pg-sys/0123"));
-    fs::write(&pg_config, "#!/bin/sh\necho \"PostgreSQL $MINOR\"\n")?;
+fn pgrx_gets_only_the_compiler_options_that_it_knows() -> Result<()> {
+    let target = scratch("options")?;
+    let pg_config = target.join("original");
+    fs::write(&pg_config, "#!/bin/sh\necho \"$OPTIONS\"\n")?;
     fs::set_permissions(&pg_config, fs::Permissions::from_mode(0o755))?;
-    fs::create_dir_all(&bindings)?;
-    let mut kept = Vec::new();
-    for version in ["15.1", "15.1", "15.2"] {
-        let mut library = script("library");
-        run(library
-            .arg(&built)
-            .args(["test", "true"])
-            .env("PGRX_PG_CONFIG_PATH", &pg_config)
-            .env("MINOR", version))?;
-        kept.push(bindings.exists());
-    }
-    fs::remove_dir_all(built)?;
-    assert_eq!(kept, [true, true, false]);
+    let select = |options: &str| -> Result<PathBuf> {
+        let mut select = script("pgrx-pg-config");
+        select.arg(&pg_config).env("CARGO_TARGET_DIR", &target).env("OPTIONS", options);
+        Ok(run(&mut select)?.trim().into())
+    };
+    assert_eq!(select("-O2 -fwrapv")?, pg_config);
+    let conda = "-O2 -ftree-vectorize -fwrapv -fno-merge-constants";
+    let printed = run(Command::new(select(conda)?).arg("--cflags").env("OPTIONS", conda))?;
+    fs::remove_dir_all(&target)?;
+    assert_eq!(printed.trim(), "-O2 -fwrapv");
     Ok(())
 }
