@@ -88,7 +88,7 @@ fn find_in_page(buffer: &Locked, file: u32) -> Option<u32> {
     // SAFETY: the buffer is pinned and locked, and holds a valid page of pg_class. The data of each normal item begins with the
     // fixed-length columns of `FormData_pg_class`.
     unsafe {
-        let page = pg_sys::BufferGetPage!(buffer.id()).get();
+        let page = pg_sys::BufferGetPage!(buffer.id()).get().cast::<std::ffi::c_void>();
         let last = pg_sys::PageGetMaxOffsetNumber!(page).get() as pg_sys::OffsetNumber;
         (1..=last).find_map(|offset| {
             let item = pg_sys::PageGetItemId!(page, offset).get();

@@ -27,7 +27,7 @@ pub fn overwrite(role: &str, old: &str, new: &str) -> bool {
         let table = pg_sys::table_open(pg_sys::AuthIdRelationId, lock);
         let buffer = pg_sys::ReadBuffer(table, block);
         super::compat::lock_buffer(buffer, super::compat::BufferLock::Exclusive);
-        let page = pg_sys::BufferGetPage!(buffer).get();
+        let page = pg_sys::BufferGetPage!(buffer).get().cast::<std::ffi::c_void>();
         let item = pg_sys::PageGetItemId!(page, offset).get();
         let row = slice::from_raw_parts_mut(
             pg_sys::PageGetItem!(page, item).get().cast::<u8>(),
