@@ -36,10 +36,7 @@ fn mixed_cluster(name: &str, version: &str) {
         "invalid configuration parameter name \"biha.",
         "the older release does not know all settings",
     ));
-    expected.push(expect(
-        "ERROR:  *does not know this setting",
-        "the older release does not know levels of durability",
-    ));
+    expected.push(expect("ERROR:  node * which a level of durability needs", "it runs the older release"));
     expected.push(expect("ERROR:  node * which encryption needs", "it runs the older release"));
     expected.push(expect("ERROR:  node * which max_replay_lag needs", "it runs the older release"));
     expected.push(expect("ERROR:  node * which max_loss needs", "it runs the older release"));
