@@ -41,6 +41,7 @@ impl Run {
         let members = (1..=2 + rng.below(3) as u32).map(|id| (NodeId(id), member(Mode::Regular, -1)));
         let mut config = ClusterConfig { members: members.collect(), settings, ..ClusterConfig::default() };
         add_referee(&mut config, rng.pick(&[Mode::Regular, Mode::Referee]), "");
+        config.derive_standbys();
         let mut cluster = start(seed, &config, 0);
         cluster.mutations = mutations.to_vec();
         let leaders = vec![wait(&mut cluster, "all to follow", all_follow)?];
@@ -147,6 +148,24 @@ fn a_leader_resigns_whose_port_closes_before_the_first_check() {
         run.checks_ports = true;
         run.work(30_000, false);
         run.expect_change_count(1..=1)
+    });
+}
+
+/// A commit without the followers would make the leader irreplaceable, although nobody else reaches it.
+#[test]
+fn a_leader_behind_a_closed_port_does_not_relax_after_a_cancelled_handover() {
+    run_all(20, |seed| {
+        let mut settings = Settings::default();
+        settings.apply_default_level();
+        let mut run = Run::before_port_check(seed, &[], settings)?;
+        run.work(3000, true);
+        run.close_port();
+        // The followers do not notice at once that their streams have ended, so the leader tries a hand-over.
+        run.work(INTERVAL, true);
+        run.work(5000, false);
+        run.checks_ports = true;
+        run.work(30_000, false);
+        run.expect_changes(1..=1)
     });
 }
 

@@ -316,10 +316,12 @@ impl Node {
             && own.failure.is_none()
             && self.disk_sick_since.is_none()
             && leader.watch.reached_at >= since + PORT_REPORT_AGE;
-        !is_cleared
-            && self.now < since + PROBE_VERDICT_TIME + self.election_timeout()
-            && !self.in_service_mode()
-            && self.others_can_take_over()
+        let awaits_verdict =
+            self.now < since + PROBE_VERDICT_TIME + self.election_timeout() && self.others_can_take_over();
+        // A cancelled hand-over has discarded the members' acknowledgements. The next attempt or the resignation is still to come.
+        let tries_again = (1..=HANDOVER_ATTEMPTS).contains(&leader.watch.attempts)
+            && self.now < leader.no_handover_before + self.election_timeout();
+        !is_cleared && !self.in_service_mode() && (awaits_verdict || tries_again)
     }
 
     /// Is this member known to be free of the leader's failure, and of any other?
