@@ -203,6 +203,25 @@ fn files_of_a_lost_transaction_do_not_become_part_of_new_tables() {
     });
 }
 
+/// A rollback removes the files before its record is flushed. Plain PostgreSQL fails at the end of recovery then, and needs a second start.
+#[test]
+fn a_node_leads_again_after_a_crash_has_lost_the_rollback_of_an_unlogged_table() {
+    run(test_name!(), builder().nodes(1), &failover_lines(), |cluster, _| {
+        create_tables(cluster)?;
+        let (node, session) = checkpointed_leader(cluster)?;
+        node.query("CREATE UNLOGGED TABLE kept (n int PRIMARY KEY)")?;
+        session.query("BEGIN; CREATE UNLOGGED TABLE aborted (n int)")?;
+        node.query(UPDATE)?;
+        stop(wait_process(node, "walwriter", LONG_ENOUGH)?.pid)?;
+        session.query("ROLLBACK")?;
+        node.kill_all()?;
+        node.start()?;
+        cluster.settle()?.query("INSERT INTO kept VALUES (1)")?;
+        ensure!(node.value("SELECT sum(n) FROM t")? == "1", "the update is lost");
+        Ok(())
+    });
+}
+
 #[test]
 fn wal_that_may_have_changed_files_is_rewound() {
     let builder = builder().setting("max_prepared_transactions", "4");
