@@ -157,9 +157,10 @@ impl Leader {
     }
 
     /// May a commit that finds the gate shut wait for it to open again? It does not wait during a hand-over,
-    /// nor longer than an election timeout.
+    /// nor longer than an election timeout. A new leader gets a second one, because it relaxes only after the first.
     pub(super) fn lease_renewable(&self, now: Millis, timeout: Millis) -> bool {
-        self.is_staying_leader() && self.gate_shut_since.is_none_or(|since| now < since + timeout)
+        let limit = if self.was_writable { timeout } else { 2 * timeout };
+        self.is_staying_leader() && self.gate_shut_since.is_none_or(|since| now < since + limit)
     }
 
     /// Is no hand-over under way for which the gate is shut?

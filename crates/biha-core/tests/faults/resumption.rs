@@ -231,3 +231,25 @@ fn commits_resume_at_two_sites() {
     };
     enumerate([1, 2].map(with_referee), Level::Site);
 }
+
+/// Lets a node be elected from which no standby receives WAL. Returns whether it turns clients away before it accepts writes.
+fn new_leader_turns_clients_away(when: WhenUnavailable) -> Result<bool, String> {
+    let mut config = shape(3, None);
+    config.settings.choose_durability(Level::Node, when);
+    config.derive_standbys();
+    let mut cluster = start(1, &config, 0);
+    let old = wait(&mut cluster, "all to follow", all_follow)?;
+    let others: Vec<NodeId> = cluster.ids().into_iter().filter(|id| *id != old).collect();
+    cluster.net.cut_wal(others[0], others[1]);
+    cluster.kill_host(old);
+    let has_decided = |node: &Node| node.state() == NodeState::LeaderRw || !node.view().lease_renewable;
+    cluster.run_until(cluster.now + RESUME_TIMEOUT, |cluster| leader(cluster).is_some_and(has_decided));
+    let new = leader(&cluster).filter(|node| has_decided(node)).ok_or("clients wait without an end")?;
+    Ok(!new.view().lease_renewable)
+}
+
+#[test]
+fn clients_wait_for_a_new_leader_that_is_about_to_relax() {
+    assert_eq!(new_leader_turns_clients_away(WhenUnavailable::Continue), Ok(false));
+    assert_eq!(new_leader_turns_clients_away(WhenUnavailable::Wait), Ok(true));
+}
