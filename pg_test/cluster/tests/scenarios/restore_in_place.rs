@@ -313,15 +313,15 @@ fn the_followers_take_turns_and_serve_no_discarded_rows() {
         second.wait_biha_value("the second follower to wait", is_waiting, "t", LONG_ENOUGH)?;
         leader.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
         leader.query("CREATE TABLE written_meanwhile ()")?;
-        let refuses = || {
-            for attempt in [earlier.query(ROWS), reader().and_then(|session| session.query(ROWS))] {
-                ensure!(attempt.is_err(), "a reader has got {attempt:?}");
-            }
-            Ok(())
-        };
-        refuses()?;
+        let read_anew = || reader().and_then(|session| client::single(session.query(ROWS)?));
+        for attempt in [earlier.query(ROWS).and_then(client::single), read_anew()] {
+            ensure!(attempt.is_err(), "a reader has got {attempt:?}");
+        }
+        // The restart leaves the leader without a quorum. Writes stop anyway then, so the node may be rewound at once.
         second.restart(StopMode::Fast)?;
-        refuses()?;
+        if let Ok(rows) = read_anew() {
+            ensure!(rows == RESTORED, "a reader has got {rows} after the restart");
+        }
         process::signal(postmaster, Signal::CONT)?;
         expect_status(cluster, command, 0)?;
         expect_rows(cluster, RESTORED)?;
