@@ -1,6 +1,6 @@
 //! Programs that are killed before they are done, and a server that is restarted again and again.
 
-use std::fs;
+use std::fs::{self, File};
 use std::process::{Child, Stdio};
 
 use anyhow::{Context, Result, ensure};
@@ -31,9 +31,11 @@ pub fn kill_add(cluster: &mut Cluster, node: &Node, fault: &Fault) -> Result<Inj
     write_magic(cluster)?;
     let added = cluster.next_node()?;
     let mut command = add_command(cluster, &added);
-    command.stdout(Stdio::null()).stderr(Stdio::null());
+    let log = cluster.directory.join(format!("add{}.log", added.id));
+    command.stdout(Stdio::null()).stderr(File::create(&log)?);
     let mut bihactl = command.spawn().context("could not run bihactl")?;
-    let killed = kill_while_copying(&mut bihactl, &mut random)?;
+    let killed = kill_while_copying(&mut bihactl, &mut random)
+        .with_context(|| format!("bihactl has printed: {}", fs::read_to_string(&log).unwrap_or_default()))?;
     let tries = retry_add(cluster, &added)?;
     let leader = cluster.wait_leader(short_timeout())?;
     let after = (leader.id, leader.own_status()?.term);
@@ -56,12 +58,12 @@ fn kill_while_copying(bihactl: &mut Child, random: &mut Random) -> Result<String
         found.retain(|process| process.command == "pg_basebackup");
         found
     };
-    wait_until("pg_basebackup", short_timeout(), || {
+    let ended = wait_until("pg_basebackup", short_timeout(), || {
         let ended = bihactl.try_wait()?;
-        ensure!(ended.is_none(), "bihactl ended before: {ended:?}");
-        ensure!(!copying().is_empty(), "it is not there yet");
-        Ok(())
+        ensure!(ended.is_some() || !copying().is_empty(), "it is not there yet");
+        Ok(ended)
     })?;
+    ensure!(ended.is_none(), "bihactl has ended before the copy: {ended:?}");
     sleep_ms(random.between(0, 300));
     let first = copying().first().map(|process| process.pid);
     let killed = match (random.below(3), first) {
