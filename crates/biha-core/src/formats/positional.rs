@@ -211,8 +211,10 @@ impl From<SettingsV1> for Settings {
             sync_standbys_min,
             lossless,
         } = settings;
-        let full = u32::try_from(sync_standbys_min / LOWERED_FACTOR).ok().filter(|full| *full > 0);
-        let min = if full.is_some() { sync_standbys_min % LOWERED_FACTOR } else { sync_standbys_min };
+        // The minimum is -1 if relaxed mode was turned off while the number was lowered.
+        let multiple = (sync_standbys_min.saturating_add(1) / LOWERED_FACTOR).max(0);
+        let full = u32::try_from(multiple).ok().filter(|full| *full > 0);
+        let min = sync_standbys_min - multiple * LOWERED_FACTOR;
         Settings {
             heartbeat_send_period,
             heartbeat_max_lost,
@@ -612,9 +614,15 @@ mod tests {
 
     #[test]
     fn a_lowered_number_is_stored_where_version_1_has_the_minimum() {
-        for (stored, min, full) in
-            [(-1, -1, None), (0, 0, None), (2, 2, None), (1000, 0, Some(1)), (3002, 2, Some(3))]
-        {
+        for (stored, min, full) in [
+            (-1, -1, None),
+            (0, 0, None),
+            (2, 2, None),
+            (1000, 0, Some(1)),
+            (3002, 2, Some(3)),
+            (999, -1, Some(1)),
+            (1999, -1, Some(2)),
+        ] {
             let settings =
                 Settings { sync_standbys_min: min, sync_standbys_lowered_from: full, ..Settings::default() };
             let written = SettingsV1::from(&settings);

@@ -133,6 +133,12 @@ impl Cluster {
             }
             Output::PersistConfig(config) => {
                 self.check_new_config(id, &config);
+                let stored = image::encode_config(&config).and_then(|bytes| image::decode_config(&bytes));
+                assert_eq!(
+                    stored.as_ref().ok(),
+                    Some(&*config),
+                    "the file does not preserve the configuration"
+                );
                 self.host_mut(id).disk.config = *config;
             }
             _ => {}
