@@ -242,7 +242,10 @@ impl ClusterConfig {
         self.settings.set_sync_standbys(count);
         let in_force = match self.settings.when_unavailable() {
             WhenUnavailable::Continue => self.settings.sync_standbys,
-            WhenUnavailable::Wait if self.settings.is_relaxed() => count,
+            // `sync_sites` only suspends the default level's relaxed mode. Nobody has chosen to wait for a standby that does not exist.
+            WhenUnavailable::Wait if self.settings.is_relaxed() || self.settings.is_based_on_default() => {
+                count
+            }
             WhenUnavailable::Wait => return,
         };
         // Commits cannot wait for a member that relaxed mode has left without a vote, or that does not exist.
@@ -380,6 +383,21 @@ mod tests {
             config("aabbr", Level::Site, WhenUnavailable::Wait).durability(None).in_force,
             Level::Site
         );
+    }
+
+    #[test]
+    fn only_a_chosen_level_makes_the_last_member_wait_beside_sync_sites() {
+        let chosen = config("aab", Level::Node, WhenUnavailable::Wait);
+        let mut default = chosen.clone();
+        default.settings.apply_default_level();
+        for (mut config, standbys) in [(chosen, 1), (default, 0)] {
+            config.settings.choose_sync_sites(1);
+            config.derive_standbys();
+            assert_eq!(config.settings.sync_standbys, 1);
+            config.members.retain(|id, _| *id == NodeId(3));
+            config.derive_standbys();
+            assert_eq!(config.settings.sync_standbys, standbys);
+        }
     }
 
     #[test]

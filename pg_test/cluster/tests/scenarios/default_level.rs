@@ -11,6 +11,7 @@ use biha_cluster_tests::wait::poll_servers;
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, expect_exit, expect_no_loss, failover_lines, fault_lines, wait_process};
+use crate::sites::{give_up_north, place};
 
 const DURABILITY: &str = "SELECT concat_ws(' ', level, when_unavailable, in_force) FROM biha.durability()";
 
@@ -212,5 +213,24 @@ fn a_member_that_is_down_votes_again_when_another_standby_has_all_commits() {
         leader.start()?;
         cluster.settle()?;
         expect_no_loss(&judge(cluster, &oracle.stop()?)?)
+    });
+}
+
+#[test]
+fn the_last_node_writes_after_the_loss_of_the_site_that_commits_waited_for() {
+    run(test_name!(), Cluster::builder(), &fault_lines(), |cluster, _| {
+        place(cluster, &["north", "north", "south"])?;
+        cluster.leader()?.biha("SELECT biha.set_sync_sites(1)")?;
+        cluster.settle()?;
+        let south = give_up_north(cluster)?;
+        wait_commit(south)?;
+        cluster.others(south.id).into_iter().try_for_each(Node::start)?;
+        south.wait_biha_value("north to return", "SHOW biha.sync_sites_now", "1", LONG_ENOUGH)?;
+        wait_commit(south)?;
+        cluster.settle()?;
+        expect_exit(cluster, south, &["switchover", "--to-site", "north"], 0)?;
+        let leader = cluster.settle()?;
+        leader.wait_biha_value("a synchronous standby", "SHOW biha.sync_standbys", "1", LONG_ENOUGH)?;
+        wait_commit(leader)
     });
 }
