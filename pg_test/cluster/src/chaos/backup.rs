@@ -25,6 +25,8 @@ const RECEIVED: &str = "received";
 const BASE_BACKUP: &str = "base-backup";
 /// The replication slot of the consumer.
 const SLOT: &str = "consumer";
+/// The leader retries one refused file in a minute.
+const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long the replay of a whole round may take.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The tables that the clients of a round write.
@@ -98,6 +100,11 @@ impl Backup {
         self.set_outage(cluster, false)?;
         let leader = cluster.wait_healthy(LONG_TIMEOUT)?;
         let expected = digest(leader)?;
+        // The archive refuses a placeholder if a leader that nobody followed has archived the real history file. This is the remedy
+        // that the warning gives. A segment with other contents remains refused.
+        let archive = cluster.directory.join(ARCHIVE);
+        leader.append("postgresql.conf", &format!("restore_command = 'cp {}/%f %p'\n", archive.display()))?;
+        leader.query("SELECT pg_reload_conf()")?;
         // The message ensures that the current segment is not empty.
         leader.query("SELECT pg_logical_emit_message(false, 'chaos', 'end')")?;
         let last_segment = leader.value("SELECT pg_walfile_name(pg_switch_wal())")?;
@@ -107,7 +114,7 @@ impl Backup {
             let wal = cluster.directory.join(source);
             wait_for(&format!("segment {last_segment}"), LONG_TIMEOUT, || wal.join(&last_segment).exists())?;
             // Inherited files can reach the archive after later files.
-            leader.wait_value("the archive", "SHOW biha.archive_behind", "0", LONG_TIMEOUT)?;
+            leader.wait_value("the archive", "SHOW biha.archive_behind", "0", ARCHIVE_TIMEOUT)?;
             let restored = restore(cluster, leader, &wal, timeline)?;
             ensure!(restored == expected, "the restored server has {restored}, and the leader {expected}");
             Ok(())
