@@ -27,7 +27,7 @@ pub struct CommonWal {
 }
 
 impl CommonWal {
-    /// `checkpoint` is the last one before the fork, if pg_rewind has found it soon.
+    /// `checkpoint` is the last one before the fork, if pg_rewind has found it.
     pub fn find(fork: Position, checkpoint: Option<Position>, control: &ControlFile) -> Option<CommonWal> {
         let segment_size = xlog::segment_size();
         let history = wal::history::read(control.timeline).ok()?;

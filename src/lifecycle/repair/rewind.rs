@@ -15,7 +15,7 @@
 use std::io;
 use std::path::Path;
 
-use biha_core::{Position, Repaired};
+use biha_core::{Position, RepairFailure, Repaired};
 use pgrx::PgLogLevel;
 
 use super::disk_error::disk_error;
@@ -52,15 +52,22 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
             return Ok(());
         }
     };
+    let was_inconsistent = control::read().is_some_and(|file| file.in_backup);
+    let explained = |mut why: RepairFailure| {
+        // The data files may have pages whose WAL only the previous source had, which pg_rewind reports like corrupt WAL.
+        if was_inconsistent && !why.transient {
+            why.text.push_str(" (the node had not reached a consistent state after its previous repair)");
+        }
+        why
+    };
     let prepared = match rewind_preparation::prepare(&data, leader, neighbor) {
         Ok(prepared) => prepared,
         Err(NotBegun::Stopped) => return Ok(()),
         Err(NotBegun::Failed(why)) => {
-            result::write(Err(&why));
+            result::write(Err(&explained(why)));
             return Ok(());
         }
     };
-    let was_inconsistent = control::read().is_some_and(|file| file.in_backup);
 
     let sizes_before = move_files_out(&data, &prepared);
     let ending = match &sizes_before {
@@ -75,13 +82,7 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
         RewindEffect::Broken(why) => return Err(HalfRewound { why }),
         RewindEffect::Rewound => return complete(&data, &prepared, &ending, sizes_before),
         RewindEffect::NotNeeded => Some(Ok(Repaired::Rewound)),
-        RewindEffect::Failed(mut why) => {
-            // The data files may have pages whose WAL only the previous source had, which pg_rewind reports like corrupt WAL.
-            if was_inconsistent && !why.transient {
-                why.text.push_str(" (the node had not reached a consistent state after its previous repair)");
-            }
-            Some(Err(why))
-        }
+        RewindEffect::Failed(why) => Some(Err(explained(why))),
         RewindEffect::Stopped => None,
     };
     if let Err(error) = undo(&data, &prepared) {

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use biha_core::{Position, RepairFailure};
+use biha_core::{Lsn, Position, RepairFailure};
 use biha_io::replaced::Set;
 
 use super::common_wal::CommonWal;
@@ -14,7 +14,8 @@ use super::disk_space::{self, Demand};
 use super::keep_lost_wal::{self, Kept};
 use super::keep_replaced::Overwritten;
 use super::lost_hints::LostHints;
-use super::rewind_program::{self, ForkSearch};
+use super::pg_rewind_output::{self, Ending};
+use super::rewind_program;
 use super::source_files::Lengths;
 use super::source_follower::Follower;
 use super::source_server::{self, Source};
@@ -88,25 +89,20 @@ fn prepare_against(data: &DataDirectory, conninfo: &str) -> Result<Prepared, Not
     // Find where the two histories have diverged.
     let search = rewind_program::find_fork(data.path(), conninfo)
         .map_err(|error| disk_error("watch pg_rewind", &error))?;
-    let (fork, checkpoint) = match search {
-        ForkSearch::Found { fork, checkpoint } => (fork, checkpoint),
-        ForkSearch::NotFound(ending) if ending.stop => return Err(NotBegun::Stopped),
+    let fork = match pg_rewind_output::fork(&search.log) {
+        _ if search.stop => return Err(NotBegun::Stopped),
+        Some(fork) => fork,
         // pg_rewind has found nothing to do. Its real run will give the reason.
-        ForkSearch::NotFound(ending) if ending.success => {
-            return Ok(Prepared { source: conninfo.to_owned(), ..Prepared::default() });
-        }
-        ForkSearch::NotFound(ending) => return Err(ending.failure().into()),
+        None if search.success => return Ok(Prepared { source: conninfo.to_owned(), ..Prepared::default() }),
+        None => return Err(search.failure().into()),
     };
 
     // Check that the files of this node and the WAL of the source lead to a consistent database.
-    let control = control::read();
-    // Recovery that never became consistent may have skipped its restartpoints. pg_rewind would lose the changes since the last one.
-    if checkpoint.zip(control).is_some_and(|(common, file)| file.checkpoint < common.lsn) {
-        let text =
-            "the data files are older than the last checkpoint that this node has in common with the source";
-        return Err(RepairFailure { text: text.into(), transient: false }.into());
-    }
-    let common_wal = control.and_then(|file| CommonWal::find(fork, checkpoint, &file)).unwrap_or_default();
+    let control = control::read()
+        .ok_or_else(|| RepairFailure { text: "the control file is corrupt".into(), transient: false })?;
+    check_restartpoint(control.checkpoint, fork, &search)?;
+    let checkpoint = pg_rewind_output::common_checkpoint(&search.log);
+    let common_wal = CommonWal::find(fork, checkpoint, &control).unwrap_or_default();
     let first_needed_segment = match common_wal.first_copied {
         0 => xlog::segment_size().containing(fork.lsn),
         first => first,
@@ -115,7 +111,7 @@ fn prepare_against(data: &DataDirectory, conninfo: &str) -> Result<Prepared, Not
 
     // Read the WAL that will be discarded, and check that the source has the data that pg_rewind will take from there.
     let (footprint, discarded) = Footprint::extended(fork);
-    let discarded = discarded.zip(control);
+    let discarded = discarded.map(|wal| (wal, control));
     if let Some((wal, file)) = &discarded
         && standings.requires_history_check()
     {
@@ -140,8 +136,7 @@ fn prepare_against(data: &DataDirectory, conninfo: &str) -> Result<Prepared, Not
     footprint.save().map_err(listing_error)?;
     saved_slots::save(Some(fork)).map_err(|error| disk_error("save the replication slots", &error))?;
     count_repair(data.path()).map_err(|error| disk_error("record the repair", &error))?;
-    let timeline = control.map_or(fork.timeline, |file| file.timeline);
-    let kept_wal = keep_lost_wal::keep_before("the rewind", data.path(), timeline, fork)
+    let kept_wal = keep_lost_wal::keep_before("the rewind", data.path(), control.timeline, fork)
         .map_err(|keep_lost_wal::Stopped| NotBegun::Stopped)?;
     demand.make_room("the rewind")?;
     let saved_wal = kept_wal.as_ref().map(Kept::directory);
@@ -165,6 +160,22 @@ fn check_preconditions(data: &DataDirectory, source: &Source<'_>) -> Result<Stan
     Ok(standings)
 }
 
+/// Fails unless the data files, whose last checkpoint is `own`, are known to have all changes before the last common checkpoint.
+///
+/// Recovery that never became consistent may have skipped its restartpoints. pg_rewind would lose the changes since the last one.
+fn check_restartpoint(own: Lsn, fork: Position, search: &Ending) -> Result<(), RepairFailure> {
+    match pg_rewind_output::common_checkpoint(&search.log) {
+        Some(common) if own < common.lsn => {
+            let text = "the data files are older than the last checkpoint that this node has in common with the source";
+            Err(RepairFailure { text: text.into(), transient: false })
+        }
+        Some(_) => Ok(()),
+        // A dry run that has succeeded without a checkpoint has found nothing to rewind. One that has failed may only lack the archive.
+        None if search.success || own >= fork.lsn => Ok(()),
+        None => Err(search.failure()),
+    }
+}
+
 /// Fails if the source has removed WAL without which the rewound server would never become consistent. An archive does not help, because
 /// the server reads no archive before it follows, and would replay its own discarded WAL meanwhile.
 fn check_wal(source: &Source<'_>, first_segment: u64) -> Result<(), RepairFailure> {
@@ -182,4 +193,29 @@ fn measure(data: &Path, source: &Source<'_>, wal: &CommonWal) -> Result<(Lengths
     let demand = Demand::of_rewind(data, &lengths, &source.tablespaces()?, wal_bytes)
         .map_err(|error| disk_error("determine the free disk space", &error))?;
     Ok((lengths, demand))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_checkpoint_passes_only_if_it_cannot_be_newer_than_the_data_files() {
+        let fork = Position { timeline: 1, lsn: Lsn(0x300) };
+        let found = "pg_rewind: rewinding from last common checkpoint at 0/200 on timeline 1\n";
+        let failed = "pg_rewind: error: could not find previous WAL record at 0/280\n";
+        for (own, log, success, passes) in [
+            (0x200, found, false, true),
+            (0x100, found, false, false),
+            (0x100, failed, false, false),
+            (0x100, "", false, false),
+            (0x300, failed, false, true),
+            (0x100, "pg_rewind: no rewind required\n", true, true),
+        ] {
+            let status = "an exit status".to_owned();
+            let search =
+                Ending { log: log.to_owned(), success, status, killed: false, stop: false, given_up: None };
+            assert_eq!(check_restartpoint(Lsn(own), fork, &search).is_ok(), passes, "{own:X} {log}");
+        }
+    }
 }

@@ -1,13 +1,10 @@
 //! Runs pg_rewind as a child of the postmaster: once as a dry run that finds the fork, and once to change the files.
 
-use std::cell::Cell;
 use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
-
-use biha_core::Position;
+use std::time::Duration;
 
 use super::child_process::{ChildProcess, Tick};
 use super::pg_rewind_output::{self, Ending};
@@ -22,52 +19,24 @@ use crate::pg::{exec, postmaster};
 
 /// A pg_rewind that does nothing for so long is killed.
 const STALLED: Duration = Duration::from_secs(120);
-/// pg_rewind looks for the last common checkpoint backwards through the WAL. If there is so much after it that this takes longer, there is
-/// little to be saved.
-const CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(300);
 /// The planner takes pg_rewind's list of files for an expensive query, and the source would compile it for a third of a second.
 pub const WITHOUT_JIT: &str = "-c jit=off";
 
-/// The result of a dry run.
-pub enum ForkSearch {
-    Found {
-        /// Where this node's WAL has left the source's.
-        fork: Position,
-        /// The last checkpoint before the fork, if pg_rewind has found it in time.
-        checkpoint: Option<Position>,
-    },
-    /// pg_rewind has ended without naming a fork.
-    NotFound(Ending),
-}
-
-/// Finds out where this node's WAL has left the source's, and the last checkpoint before that, if it is found soon. That takes the
-/// source's timeline history, which is not known here, so pg_rewind does it, with `--dry-run`. It is killed as soon as it has written
-/// the answer.
-pub fn find_fork(data: &Path, source: &str) -> io::Result<ForkSearch> {
+/// Finds out where this node's WAL has left the source's, and the last checkpoint before that. That takes the source's timeline history,
+/// which is not known here, so pg_rewind does it, with `--dry-run`. It is killed as soon as it has written both answers.
+pub fn find_fork(data: &Path, source: &str) -> io::Result<Ending> {
     let output = ProgramOutput::logged_to(paths::REWIND_LOG.as_ref())?;
     let target = DryRunTarget::new(data)?;
     let mut command = pg_rewind("rewind-find-fork", target.path(), source, &output)?;
     command.arg("--dry-run");
     let process = match ChildProcess::start(command) {
         Ok(process) => process,
-        Err(error) => return Ok(ForkSearch::NotFound(Ending::not_started("start pg_rewind", &error))),
+        Err(error) => return Ok(Ending::not_started("start pg_rewind", &error)),
     };
-    let found_at = Cell::new(None);
-    let ending = watch(process, &output, |signal, _| {
-        let text = output.text()?;
-        if pg_rewind_output::fork(&text).is_some() && found_at.get().is_none() {
-            found_at.set(Some(Instant::now()));
-        }
-        let is_late = found_at.get().is_some_and(|at: Instant| at.elapsed() > CHECKPOINT_TIMEOUT);
-        let known = is_late || pg_rewind_output::common_checkpoint(&text).is_some();
-        Ok(signal.map(|_| "the server was stopped").or(known.then_some("the fork is known")))
-    })?;
-    match pg_rewind_output::fork(&ending.log) {
-        Some(fork) if !ending.stop => {
-            Ok(ForkSearch::Found { fork, checkpoint: pg_rewind_output::common_checkpoint(&ending.log) })
-        }
-        _ => Ok(ForkSearch::NotFound(ending)),
-    }
+    watch(process, &output, |signal, _| {
+        let is_known = pg_rewind_output::common_checkpoint(&output.text()?).is_some();
+        Ok(signal.map(|_| "the server was stopped").or(is_known.then_some("the fork is known")))
+    })
 }
 
 /// Runs pg_rewind on the files that were moved out. An operator's stop ends it, but only while it has changed nothing.
