@@ -30,7 +30,8 @@ impl View {
     pub fn of(status: &Status, before: Option<&View>) -> View {
         let state = |id| status.members.iter().find(|member| member.id == id).map(|member| member.state);
         let role = match state(status.node) {
-            Some(NodeState::LeaderRo | NodeState::LeaderRw) => Some(Role::Leader),
+            // An elected node's callback may write, which fails until the promotion has ended and the standbys stream.
+            Some(NodeState::LeaderRw) => Some(Role::Leader),
             Some(NodeState::Follower) => Some(Role::Follower),
             _ => None,
         };
@@ -115,12 +116,12 @@ mod tests {
     #[test]
     fn an_election_is_told_in_its_steps() {
         let before = view(Some(Role::Follower), 2, Some((1, true)), &[1, 2]);
-        let elected = view(Some(Role::Leader), 3, Some((2, false)), &[1, 2]);
+        let elected = view(Some(Role::Follower), 3, Some((2, false)), &[1, 2]);
         let writable = view(Some(Role::Leader), 3, Some((2, true)), &[1, 2]);
-        let told = ["TERM_CHANGED", "CANDIDATE_TO_LEADER", "LEADER_CHANGED"];
-        assert_eq!(names(&elected.events_since(Some(&before), false)), told);
+        assert_eq!(names(&elected.events_since(Some(&before), false)), ["TERM_CHANGED", "LEADER_CHANGED"]);
         let server = Server { id: NodeId(2), host: "db2".to_owned(), port: 5432 };
-        assert_eq!(writable.events_since(Some(&elected), false), [Event::LeaderStateIsRw(server)]);
+        let told = [Event::CandidateToLeader, Event::LeaderStateIsRw(server)];
+        assert_eq!(writable.events_since(Some(&elected), false), told);
     }
 
     #[test]

@@ -121,6 +121,33 @@ fn functions_are_called_at_each_event() {
 }
 
 #[test]
+fn the_callback_of_an_elected_node_can_write() {
+    run(test_name!(), Cluster::builder().sync_standbys(2), &failover_lines(), |cluster, _| {
+        let old = cluster.leader()?;
+        old.query(FUNCTIONS)?;
+        old.query(
+            "CREATE TABLE calls (); GRANT INSERT ON calls TO biha_callbacks_user;
+             CREATE FUNCTION elected() RETURNS void LANGUAGE sql AS 'INSERT INTO public.calls DEFAULT VALUES'",
+        )?;
+        let candidate = register(old, "CANDIDATE_TO_LEADER", "elected")?;
+        let changed = register(old, "LEADER_CHANGED", "server")?;
+        let others = cluster.others(old.id);
+        let marks: Vec<_> = others.iter().map(|node| node.log_mark()).collect();
+
+        // The next leader accepts no writes until the old one is its second standby.
+        old.kill_all()?;
+        for (node, mark) in others.iter().zip(&marks) {
+            node.wait_log(*mark, &called(&changed, "LEADER_CHANGED"), LONG_ENOUGH)?;
+        }
+        old.start()?;
+        let new = cluster.settle()?;
+        wait_recorded(new, &format!("callback {candidate}, elected, for CANDIDATE_TO_LEADER succeeded"))?;
+        ensure!(new.value("SELECT count(*) FROM calls")? == "1", "the callback has not written once");
+        Ok(())
+    });
+}
+
+#[test]
 fn a_callback_waits_for_a_free_worker() {
     let delayed = [
         expect("WARNING:  biha.callbacks are delayed", "a parallel query has all workers"),
