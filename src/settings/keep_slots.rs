@@ -67,8 +67,12 @@ fn is_valid(pattern: &str) -> bool {
 /// Whether a name has the pattern's parts in their order, with anything where the pattern has a `*`.
 fn matches(pattern: &str, name: &str) -> bool {
     let Some((first, rest)) = pattern.split_once('*') else { return pattern == name };
-    let Some(name) = name.strip_prefix(first) else { return false };
-    (0..=name.len()).any(|skipped| name.get(skipped..).is_some_and(|name| matches(rest, name)))
+    let (middle, last) = rest.rsplit_once('*').unwrap_or(("", rest));
+    let Some(between) = name.strip_prefix(first).and_then(|name| name.strip_suffix(last)) else {
+        return false;
+    };
+    // The first occurrence of a part leaves the most room for the others, so no other needs to be tried.
+    middle.split('*').try_fold(between, |name, part| Some(name.split_once(part)?.1)).is_some()
 }
 
 #[cfg(test)]
@@ -77,6 +81,7 @@ mod tests {
 
     #[test]
     fn a_star_stands_for_any_characters() {
+        let (stars, long) = (format!("{}x", "*".repeat(60)), "a".repeat(63));
         for (pattern, name, right) in [
             ("*", "barman", true),
             ("barman", "barman", true),
@@ -86,6 +91,9 @@ mod tests {
             ("*_site", "site", false),
             ("b*m*n", "barman", true),
             ("b*m*n", "barmen_2", false),
+            ("bar*ar", "bar", false),
+            ("*m*r*", "barman", false),
+            (stars.as_str(), long.as_str(), false),
         ] {
             assert_eq!(matches(pattern, name), right, "{pattern} {name}");
         }
