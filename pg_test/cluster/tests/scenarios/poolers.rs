@@ -7,7 +7,7 @@ use std::{env, fs};
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::entry_points::{
-    Host, PGBOUNCER, expect_behind, pooler_script, set_pooler_script, start_haproxy,
+    Host, PGBOUNCER, TRANSACTION_POOLING, expect_behind, pooler_script, set_pooler_script, start_haproxy,
 };
 use biha_cluster_tests::http::with_http;
 use biha_cluster_tests::need::{Need, require};
@@ -31,11 +31,12 @@ fn tool(path: &str) -> PathBuf {
     tools::external("poolers").join(path)
 }
 
-/// Runs PgBouncer with the file that bihactl prints for its version.
-fn start_pooler(cluster: &Cluster, program: &Path) -> Result<Running> {
+/// Runs PgBouncer with the file that bihactl prints for its version and these options.
+fn start_pooler(cluster: &Cluster, program: &Path, options: &[&str]) -> Result<Running> {
     let said = run_program(Command::new(program).arg("--version"))?;
     let version = said.split_whitespace().nth(1).context("no version")?;
-    let running = Host { cluster, id: CLIENT }.pgbouncer(program, &["--pgbouncer-version", version])?;
+    let options = [&["--pgbouncer-version", version], options].concat();
+    let running = Host { cluster, id: CLIENT }.pgbouncer(program, &options)?;
     wait_until("the way through the pooler", LONG_ENOUGH, || expect_behind(PGBOUNCER, "f"))?;
     Ok(running)
 }
@@ -89,7 +90,7 @@ impl Clients {
 fn switch_behind(name: &str, start_balancer: impl FnOnce(&Cluster) -> Result<Running> + Send) {
     run(name, with_http(), &pooler_lines(), |cluster, figures| {
         let _balancer = start_balancer(cluster)?;
-        let _pooler = start_pooler(cluster, &tool("pgbouncer/bin/pgbouncer"))?;
+        let _pooler = start_pooler(cluster, &tool("pgbouncer/bin/pgbouncer"), &TRANSACTION_POOLING)?;
         set_pooler_script(cluster, &pooler_script(cluster, &[CLIENT])?)?;
         let mut clients = Clients::start(cluster)?;
         let switchovers = if judges_times() { 100 } else { 4 };
@@ -119,7 +120,7 @@ fn default_drivers_see_no_switchover_with_the_proxy() {
     switch_behind(test_name!(), |cluster| Host { cluster, id: CLIENT }.proxy());
 }
 
-/// Debian 12 has 1.18, which gets session pooling.
+/// Debian 12 has 1.18, which supports prepared statements only with session pooling.
 #[test]
 fn default_drivers_work_with_the_systems_pgbouncer() {
     require(Need::External("poolers".into()));
@@ -127,7 +128,7 @@ fn default_drivers_work_with_the_systems_pgbouncer() {
     let (haproxy, pgbouncer) = (tools::program("haproxy"), tools::program("pgbouncer"));
     run(name, with_http().nodes(1), &[], |cluster, figures| {
         let _balancer = start_haproxy(cluster, &haproxy)?;
-        let _pooler = start_pooler(cluster, &pgbouncer)?;
+        let _pooler = start_pooler(cluster, &pgbouncer, &[])?;
         let mut clients = Clients::start(cluster)?;
         clients.wait_rows(cluster, 2 * ROWS_UNTIL_PREPARED)?;
         clients.stop(cluster, figures)

@@ -46,6 +46,8 @@ biha_balancer: proxy
 biha_proxy_packages: []
 # The users of PgBouncer, each with its password or SCRAM secret. If this is not empty, PgBouncer listens on port 6432.
 biha_pgbouncer_users: {}
+# session or transaction. With transaction, clients get each other's session state, such as a value from SET.
+biha_pgbouncer_pool_mode: session
 
 # For major-upgrade.yml: further options of "bihactl upgrade" on the leader, such as --accept=slot:barman.
 biha_upgrade_options: []

@@ -1,7 +1,10 @@
 - name: Generate the file
   ansible.builtin.import_tasks: generate.yml
   vars:
-    biha_arguments: [pgbouncer, "--pgbouncer-version={{ ansible_facts.packages.pgbouncer[0].version | regex_search('[0-9]+[.][0-9]+') }}"]
+    biha_arguments:
+      - pgbouncer
+      - --pool-mode={{ biha_pgbouncer_pool_mode }}
+      - --pgbouncer-version={{ ansible_facts.packages.pgbouncer[0].version | regex_search('[0-9]+[.][0-9]+') }}
 
 - name: Configure PgBouncer
   ansible.builtin.copy:

@@ -30,20 +30,21 @@ pub struct ConfigPgbouncer {
     /// Version of PgBouncer on the pooler's host, such as 1.24. By default that of this host's PgBouncer.
     #[arg(long, value_name = "VERSION")]
     pub pgbouncer_version: Option<Version>,
-    /// How long a client keeps a server connection. By default "session" before version 1.21, and otherwise "transaction".
-    #[arg(long, value_name = "MODE")]
-    pub pool_mode: Option<PoolMode>,
+    /// How long a client keeps a server connection. With "transaction", clients get each other's session state.
+    #[arg(long, value_name = "MODE", value_enum, default_value_t)]
+    pub pool_mode: PoolMode,
     /// PgBouncer runs on this member, behind "bihactl generate haproxy --to-pgbouncer".
     #[arg(long, value_name = "ID")]
     pub node: Option<i32>,
 }
 
 /// PgBouncer's `pool_mode`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum PoolMode {
     /// Until the end of its transaction.
     Transaction,
     /// Until it disconnects.
+    #[default]
     Session,
 }
 
@@ -136,36 +137,24 @@ pool_mode = transaction
 const SESSION_POOLING: &str = "\
 ; A client keeps a server connection until it disconnects, so every driver and every SQL command works. The cost: only
 ; default_pool_size clients are served at a time, while further ones wait, and a switchover closes the clients' connections.
-; Transaction pooling has neither cost. It needs PgBouncer 1.21, or drivers whose prepared statements are turned off.
+; \"--pool-mode transaction\" has neither cost, but clients then get each other's session state, such as a value from SET.
 pool_mode = session";
 
 /// The lines that say how connections are shared, and the size of a pool.
 fn pooling(cluster: &ReachableMembers, options: &ConfigPgbouncer) -> (String, u32) {
-    let tracks_statements = options.pgbouncer_version.map(|version| version >= PREPARED_STATEMENTS);
-    let session = (SESSION_POOLING.to_owned(), cluster.client_connections());
-    let statements = match (options.pool_mode, tracks_statements) {
-        (Some(PoolMode::Session), _) => return session,
-        (None, Some(false)) => {
-            ui::warn(
-                &format!(
-                    "PgBouncer before 1.21 supports prepared statements only with session pooling: it serves {} clients at a \
-                     time, and a switchover disconnects them",
-                    session.1
-                ),
-                "If the pooler's host has a newer PgBouncer, add --pgbouncer-version. Otherwise upgrade it, or turn off \
-                 prepared statements in the drivers and add --pool-mode transaction.",
-            );
-            return session;
-        }
-        (_, Some(true)) => {
+    if options.pool_mode == PoolMode::Session {
+        return (SESSION_POOLING.to_owned(), cluster.client_connections());
+    }
+    let statements = match options.pgbouncer_version {
+        Some(version) if version >= PREPARED_STATEMENTS => {
             "; Many drivers prepare statements automatically. PgBouncer prepares them again on each server connection.\n\
              max_prepared_statements = 200"
         }
-        (Some(PoolMode::Transaction), Some(false)) => {
+        Some(_) => {
             "; This version does not support prepared statements. Turn them off in each driver, at the cost of planning every statement:\n\
              ; psycopg prepare_threshold=None, asyncpg statement_cache_size=0, JDBC prepareThreshold=0."
         }
-        (_, None) => {
+        None => {
             ui::warn(
                 "the version of PgBouncer is unknown, and before 1.24 this file fails drivers that prepare statements",
                 "Run \"pgbouncer --version\" on the pooler's host, and add the result, such as --pgbouncer-version 1.22.",
@@ -252,18 +241,18 @@ mod tests {
     }
 
     #[test]
-    fn the_version_decides_how_connections_are_shared() {
+    fn connections_are_shared_only_on_request() {
         let prepared = "pool_mode = transaction, max_prepared_statements = 200, default_pool_size = 20";
         let unprepared = "pool_mode = transaction, default_pool_size = 20";
         let session = "pool_mode = session, default_pool_size = 80";
         for (version, pool_mode, expected) in [
-            (Some("1.21"), None, prepared),
-            (Some("2.0.0"), None, prepared),
-            (Some("1.20.1"), None, session),
-            (Some("1.9"), None, session),
-            (Some("1.18"), Some(PoolMode::Transaction), unprepared),
-            (Some("1.24"), Some(PoolMode::Session), session),
-            (None, None, unprepared),
+            (Some("1.24"), PoolMode::default(), session),
+            (None, PoolMode::default(), session),
+            (Some("1.21"), PoolMode::Transaction, prepared),
+            (Some("2.0.0"), PoolMode::Transaction, prepared),
+            (Some("1.20.1"), PoolMode::Transaction, unprepared),
+            (Some("1.9"), PoolMode::Transaction, unprepared),
+            (None, PoolMode::Transaction, unprepared),
         ] {
             let pgbouncer_version = version.map(|text| text.parse().expect("a version"));
             let options = ConfigPgbouncer { pgbouncer_version, pool_mode, node: None };
