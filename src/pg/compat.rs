@@ -5,7 +5,7 @@
 
 use std::ffi::{CStr, CString, c_char};
 
-use biha_core::Lsn;
+use biha_core::{Lsn, Timeline};
 use once_cell::sync::OnceCell;
 use pgrx::pg_sys;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
@@ -142,6 +142,35 @@ pub fn receiver_state(state: pg_sys::WalRcvState::Type) -> pg_sys::WalRcvState::
         return pg_sys::WalRcvState::WALRCV_STREAMING;
     }
     state
+}
+
+/// Returns a function that calls `usual`, and then passes the source's timeline to `note`. Only the first call counts.
+pub fn watch_identify_system(
+    usual: pg_sys::walrcv_identify_system_fn,
+    note: fn(Timeline),
+) -> pg_sys::walrcv_identify_system_fn {
+    static WATCH: OnceCell<(pg_sys::walrcv_identify_system_fn, fn(Timeline))> = OnceCell::new();
+
+    // An ERROR may jump over this function, because nothing in it has a destructor.
+    unsafe extern "C-unwind" fn identify_system(
+        connection: *mut pg_sys::WalReceiverConn,
+        timeline: *mut pg_sys::TimeLineID,
+        #[cfg(feature = "pg19")] end: *mut pg_sys::XLogRecPtr,
+    ) -> *mut c_char {
+        let Some(&(Some(usual), note)) = WATCH.get() else { return std::ptr::null_mut() };
+        // SAFETY: the arguments are passed on as they came, and the function stores the timeline.
+        unsafe {
+            #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+            let identifier = usual(connection, timeline);
+            #[cfg(feature = "pg19")]
+            let identifier = usual(connection, timeline, end);
+            note(*timeline);
+            identifier
+        }
+    }
+
+    WATCH.get_or_init(|| (usual, note));
+    Some(identify_system)
 }
 
 /// The process ID of a slot's user; 0 if there is none.

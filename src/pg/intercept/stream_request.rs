@@ -3,7 +3,6 @@
 //! PostgreSQL always requests the start of a segment (`RequestXLogStreaming` in walreceiverfuncs.c), and has no hook for that request. But
 //! the receiver makes it through the functions of libpqwalreceiver, and writes WAL at whatever position a message names.
 
-use std::ffi::c_char;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use biha_core::{Lsn, Position, Timeline};
@@ -11,6 +10,8 @@ use once_cell::sync::OnceCell;
 use pgrx::pg_guard;
 use pgrx::pg_sys::ffi::pg_guard_ffi_boundary;
 use pgrx::pg_sys::{self, WalRcvStreamOptions, WalReceiverConn, WalReceiverFunctionsType};
+
+use crate::pg::compat;
 
 /// Gets the requested position and the newest timeline of the source, and returns where the stream is to begin.
 pub type Policy = fn(Position, Timeline) -> Lsn;
@@ -32,7 +33,10 @@ pub fn install(policy: Policy) {
         pg_sys::load_file(c"libpqwalreceiver".as_ptr(), false);
         let Some(&usual) = pg_sys::WalReceiverFunctions.as_ref() else { return };
         let ours = WalReceiverFunctionsType {
-            walrcv_identify_system: Some(identify_system),
+            walrcv_identify_system: compat::watch_identify_system(
+                usual.walrcv_identify_system,
+                note_timeline,
+            ),
             walrcv_startstreaming: Some(start_streaming),
             ..usual
         };
@@ -42,20 +46,8 @@ pub fn install(policy: Policy) {
     }
 }
 
-#[pg_guard]
-unsafe extern "C-unwind" fn identify_system(
-    connection: *mut WalReceiverConn,
-    timeline: *mut pg_sys::TimeLineID,
-) -> *mut c_char {
-    let Some(usual) = REPLACED.get().and_then(|replaced| replaced.usual.walrcv_identify_system) else {
-        return std::ptr::null_mut();
-    };
-    // SAFETY: the arguments are passed on as they came, and the function stores the timeline.
-    unsafe {
-        let identifier = pg_guard_ffi_boundary(|| usual(connection, timeline));
-        SOURCE_TIMELINE.store(*timeline, Relaxed);
-        identifier
-    }
+fn note_timeline(timeline: Timeline) {
+    SOURCE_TIMELINE.store(timeline, Relaxed);
 }
 
 #[pg_guard]
