@@ -195,9 +195,17 @@ impl WalReader {
 
     /// Whether the pages of this range, which begins with a page, and the records that lie wholly within it are valid.
     pub fn is_valid(&mut self, range: Range<Lsn>) -> bool {
-        if self.ends_a_switch(range.start) {
+        if self.ends_a_switch(range.start) || self.reads_through(&range) {
             return true;
         }
+        // SAFETY: as in `substitute`.
+        let failed_page = unsafe { (*self.source).last_page };
+        // The record at which the reader has failed continues after the range.
+        failed_page.0 + PAGE > range.end.0
+    }
+
+    /// Whether valid records lead from the first one in this range, which begins with a page, to the range's end or beyond.
+    pub fn reads_through(&mut self, range: &Range<Lsn>) -> bool {
         if self.seek_first(range.start) {
             while let Some(record) = self.next() {
                 if record.end >= range.end {
@@ -205,10 +213,7 @@ impl WalReader {
                 }
             }
         }
-        // SAFETY: as in `substitute`.
-        let failed_page = unsafe { (*self.source).last_page };
-        // The record at which the reader has failed continues after the range.
-        failed_page.0 + PAGE > range.end.0
+        false
     }
 
     /// Whether the segment that begins here has only the end of a switch record. Such a record that begins in the last bytes of a segment

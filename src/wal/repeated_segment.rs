@@ -97,7 +97,7 @@ fn reader_of_file(end: Position) -> io::Result<Option<WalReader>> {
 
 /// Reads WAL of one segment, from the start of a page. Returns `None` if the file has been damaged since it was received.
 fn read_valid(reader: &mut WalReader, from: Lsn, end: Position) -> io::Result<Option<Vec<u8>>> {
-    if !reader.is_valid(from..end.lsn) {
+    if !reader.reads_through(&(from..end.lsn)) {
         return Ok(None);
     }
     let size = xlog::segment_size();

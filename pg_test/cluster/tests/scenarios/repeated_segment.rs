@@ -1,7 +1,7 @@
 //! After a change of leader, a follower does not receive the beginning of the current segment again, and has the leader's file anyway.
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 
 use anyhow::{Result, bail, ensure};
 use biha_cluster_tests::cluster::Cluster;
@@ -77,6 +77,29 @@ fn a_copy_from_the_time_of_the_promotion_gets_the_wal_that_arrives_later() {
         new.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
         let segment = follower.data.join("pg_wal").join(compare_segment(new, follower)?);
         ensure!(segment.metadata()?.ino() == link.metadata()?.ino(), "the follower has not used its copy");
+        old.start()?;
+        cluster.settle().map(drop)
+    });
+}
+
+/// PostgreSQL's reader notices the damage only at the record's end, which is on the last page.
+#[test]
+fn a_damaged_long_record_is_not_copied_to_the_new_timeline() {
+    run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, _| {
+        let old = cluster.leader()?;
+        let [new, follower] = cluster.others(old.id)[..] else { bail!("the cluster must have three nodes") };
+        old.biha(&format!("SELECT biha.set_can_be_leader({}, false)", follower.id))?;
+        fill_segment(cluster, cluster.settle()?)?;
+        let end = old.value("SELECT pg_current_wal_flush_lsn()")?;
+        let has_replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
+        follower.wait_value("the replay of the record", &has_replayed, "t", LONG_ENOUGH)?;
+        let name = old.value(&format!("SELECT pg_walfile_name('{end}')"))?;
+        let file = fs::File::options().write(true).open(follower.data.join("pg_wal").join(name))?;
+        file.write_all_at(b"damage", FILLED_BYTES / 2)?;
+
+        old.kill_all()?;
+        new.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
+        compare_segment(new, follower)?;
         old.start()?;
         cluster.settle().map(drop)
     });
