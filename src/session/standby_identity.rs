@@ -3,7 +3,11 @@
 //!
 //! Each WAL sender looks for its client in its own value of `synchronous_standby_names` (`SyncRepGetStandbyPriority` in syncrep.c).
 
+use biha_core::{NodeId, failure};
+use pgrx::{PgLogLevel, PgSqlErrorCode};
+
 use crate::pg::intercept::stream_start;
+use crate::pg::report::ToPostgres;
 use crate::pg::{settings, slots};
 use crate::settings::shadows;
 
@@ -13,6 +17,18 @@ pub fn check(has_members_role: bool) {
         stream_start::watch(require_own_slot);
     } else {
         shadows::ignore_standby_names();
+        stream_start::watch(refuse_members_slot);
+    }
+}
+
+/// A copy of a follower inherits the name of its slot, and would keep that follower from streaming.
+fn refuse_members_slot() {
+    if let Some(slot) = slots::held_name()
+        && let Some(member) = NodeId::from_server_name(&slot)
+    {
+        failure!("replication slot \"{slot}\" is reserved for node {member}")
+            .hint("A standby that is no member needs another primary_slot_name.")
+            .report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_RESERVED_NAME);
     }
 }
 

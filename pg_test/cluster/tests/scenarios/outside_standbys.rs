@@ -2,6 +2,8 @@
 
 use anyhow::ensure;
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::node::StopMode;
 use biha_cluster_tests::process;
 use biha_cluster_tests::provision;
 use biha_cluster_tests::scenario::run;
@@ -41,6 +43,28 @@ fn a_plain_copy_with_a_members_name_does_not_count() {
 
         leader.biha("SELECT biha.set_sync_standbys(2)")?;
         ensure!(leader.value("SHOW biha.sync_standbys")? == "2");
+        copy.kill_all()
+    });
+}
+
+#[test]
+fn a_plain_copy_does_not_get_a_members_slot() {
+    const REFUSAL: &str = "replication slot \"biha_node_2\" is reserved for node 2";
+    let mut expected = fault_lines();
+    expected.push(expect(REFUSAL, "the copy requests it"));
+    run(test_name!(), Cluster::builder(), &expected, |cluster, _| {
+        let copy = cluster.next_node()?;
+        let (leader, member) = (cluster.node(1), cluster.node(2));
+        provision::copy_as_standby(leader, &copy)?;
+        copy.append(
+            "postgresql.auto.conf",
+            "shared_preload_libraries = ''\nprimary_slot_name = 'biha_node_2'\n",
+        )?;
+        member.stop(StopMode::Fast)?;
+        copy.start()?;
+        copy.wait_log(0, REFUSAL, LONG_ENOUGH)?;
+        member.start()?;
+        cluster.settle()?;
         copy.kill_all()
     });
 }
