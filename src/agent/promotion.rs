@@ -80,6 +80,7 @@ pub fn promote(
     let mut steps = Steps::new();
     receiver.stop_all_sources(id, &mut steps)?;
     raised_settings::check()?;
+    receiver.await_standby_names()?;
     if let (Some(former), Some(command)) = (replaces, guc::fence_command()) {
         fence(&command, former, timeline)?;
         steps.done("fence_command");

@@ -16,7 +16,7 @@ use biha_core::{
 use biha_io::secret_text::SecretText;
 use pgrx::log;
 
-use super::server_settings::{ServerSettings, reload_recovery};
+use super::server_settings::{READ_TIMEOUT, ServerSettings, reload_recovery};
 use super::stream::{Stream, is_startup_detached};
 use super::{copied_wal, final_replay, force, incomplete_record, restore_command, wal_repair};
 use crate::agent::order::{is_superseded, superseded};
@@ -27,7 +27,7 @@ use crate::files::paths;
 use crate::files::server_conf::ServerConf;
 use crate::members::conninfo;
 use crate::pg::walreceiver::{self, State};
-use crate::pg::{clock, compat, recovery, wait, xlog};
+use crate::pg::{clock, compat, recovery, wait, walsender, xlog};
 use crate::settings::guc;
 use crate::settings::log_level::AGENT;
 use crate::wal::{self, begun_segment, end, history, repeated_segment};
@@ -244,6 +244,20 @@ impl Receiver {
         self.settings.put_in_force(id, self.conf_with_source(None)?, steps)?;
         stop_walreceiver(id)?;
         steps.done("receiver");
+        Ok(())
+    }
+
+    /// Waits until commits would wait for standbys, if only PostgreSQL sees to that. The gate does not on a single node.
+    pub fn await_standby_names(&mut self) -> Result<(), Diagnostic> {
+        let rule = board::status().map(|status| status.sync).unwrap_or_default();
+        if rule.standbys == 0 || rule.enforced {
+            return Ok(());
+        }
+        let synchronous_standby_names = synchronous_standby_names(&rule);
+        self.settings.update(ServerConf { synchronous_standby_names, ..self.settings.conf().clone() });
+        if !wait::until(READ_TIMEOUT, walsender::commits_wait) {
+            return Err("the checkpointer did not read synchronous_standby_names".into());
+        }
         Ok(())
     }
 

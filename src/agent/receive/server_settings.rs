@@ -23,8 +23,8 @@ use crate::settings::log_level::AGENT;
 /// `wal_retrieve_retry_interval` in ms. With a short one PostgreSQL would flood the log while there is no leader. Where
 /// a quick attempt matters, the agent wakes the startup process instead.
 const RETRY_INTERVAL: u32 = 5000;
-/// How long the startup process may take to read changed settings.
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a process may take to read changed settings.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this time the agent cancels what keeps the startup process from reading them: queries, and `restore_command`.
 const CANCEL_DELAY: Duration = Duration::from_millis(10);
 /// How long after an error the file is written again.
