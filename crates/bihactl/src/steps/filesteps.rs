@@ -222,6 +222,11 @@ impl Work {
                 self.conf.set(name, &self.conf.reconcile(name, value));
                 self.write_biha_conf()?;
             }
+            // A primary that runs until its restart would otherwise stop waiting for its standbys at a reload.
+            let keeps_running = self.leader.is_none() && self.private.borrow().is_none();
+            if name == "synchronous_standby_names" && !value.is_empty() && keeps_running {
+                self.append_to_config_file(&setting_line(name, value))?;
+            }
         }
         if self.keep_copies {
             let copy = files::free_name(&self.file("postgresql.auto.conf.before-biha"));
@@ -234,6 +239,13 @@ impl Work {
             ));
         }
         files::edit(&path, &kept, SECRET, &mut self.undo)
+    }
+
+    fn append_to_config_file(&mut self, line: &str) -> Result<()> {
+        let path = self.server.config_file.clone();
+        let text = files::read(&path)?.with_context(|| format!("\"{}\" does not exist", path.display()))?;
+        // The last line may lack its end.
+        files::edit(&path, &[&text, b"\n".as_slice(), line.as_bytes()].concat(), SECRET, &mut self.undo)
     }
 
     /// Checks pg_hba.conf for mistakes with which the node would not start. A running server was asked before. A

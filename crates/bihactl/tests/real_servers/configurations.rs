@@ -315,3 +315,29 @@ fn a_signal_ends_a_wait_for_a_lock_and_undoes_everything() {
         "t"
     );
 }
+
+#[test]
+fn commits_wait_for_standbys_between_a_conversion_and_the_restart() {
+    let server = Server::new(b"");
+    let reload = || {
+        let before = server.query("SELECT pg_conf_load_time()");
+        server.world.tool("pg_ctl", &["reload", "-D", &server.data]);
+        let signaled = Instant::now();
+        while server.query("SELECT pg_conf_load_time()") == before {
+            assert!(signaled.elapsed() < Duration::from_secs(60), "it was not reloaded");
+        }
+    };
+    server.query("ALTER SYSTEM SET synchronous_standby_names = 'away'");
+    reload();
+    assert!(server.convert(&["--durability=node", "--no-restart"]).status.success());
+    reload();
+    assert_eq!(server.query("SHOW synchronous_standby_names"), "away");
+
+    server.world.stop(&server.data);
+    server.start(&[]);
+    let started = Instant::now();
+    while server.query("SELECT pg_is_in_recovery()") == "t" {
+        assert!(started.elapsed() < Duration::from_secs(60), "it was not promoted");
+    }
+    assert_eq!(server.query("SHOW synchronous_standby_names"), "ANY 1 (biha_node_1)");
+}
