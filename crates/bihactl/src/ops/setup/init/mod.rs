@@ -84,7 +84,8 @@ fn adopt_patronis_options(findings: &mut Findings, args: &mut InitOptions) -> Re
     let stays_asynchronous = args.is_asynchronous();
     let patroni =
         Patroni::inspect(path, &mut args.node, args.conninfo.as_ref(), &args.accept, stays_asynchronous)?;
-    if patroni.is_synchronous() && !args.chooses_durability() {
+    // The conversion of a standby carries Patroni's mode over, so the level cannot stay `async`.
+    if patroni.is_synchronous() && (stays_asynchronous || !args.chooses_durability()) {
         checks::unconverted_standbys(findings, "Patroni's replication is synchronous");
     }
     Ok(Some(patroni))

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use anyhow::{Context, Result};
+use biha_core::Level;
 
 use super::health_checks::{Role, Standby};
 use super::slots::{MemberSlot, drop_on_follower, drop_slot};
@@ -151,11 +152,13 @@ impl Patroni {
     pub fn complete_standby(&self, members: &Login) -> Result<()> {
         let (mut leader, view) = require_leader(members)?;
         let followers = followers(&view)?;
+        let level = view.durability.as_ref().map_or(Level::Async, |durability| durability.level);
+        let is_strict = level > Level::Async && view.sync_standbys_min < 0;
         let mut statements = self
             .config
             .synchronous()
             .filter(|_| followers > 0)
-            .map(|mode| mode.statements(followers))
+            .map(|mode| mode.statements(followers, level.max(Level::Node), is_strict))
             .unwrap_or_default();
         // Nodes without a priority would otherwise be preferred to all others.
         statements.push(format!(
@@ -208,15 +211,47 @@ fn drop_everywhere(slot: &str, leader: &mut Client, members: &Login, view: &Clus
 }
 
 impl Synchronous {
-    /// Commits must not wait for more followers than have been converted.
-    fn statements(self, followers: i32) -> Vec<String> {
-        match (self.standbys.min(followers), self.minimum) {
-            (1, 1..) => vec!["SELECT biha.set_durability('node', 'wait')".to_owned()],
-            (1, _) => vec!["SELECT biha.set_durability('node', 'continue')".to_owned()],
-            (count, minimum) => vec![
-                format!("SELECT biha.set_sync_standbys({count})"),
-                format!("SELECT biha.set_sync_standbys_min({})", if minimum < count { minimum } else { -1 }),
-            ],
+    /// Commits must not wait for more followers than have been converted. The cluster has this level, which the operator has chosen and
+    /// which must not become weaker.
+    fn statements(self, followers: i32, level: Level, is_strict: bool) -> Vec<String> {
+        let count = self.standbys.min(followers);
+        // If Patroni has a minimum, the conversion of an earlier standby may have made the level strict.
+        let is_strict_by_choice = is_strict && (self.minimum == 0 || level == Level::Site);
+        let waits = is_strict_by_choice || self.minimum >= count;
+        if count == 1 {
+            let when = if waits { "wait" } else { "continue" };
+            return vec![format!("SELECT biha.set_durability('{}', '{when}')", level.name())];
+        }
+        vec![
+            format!("SELECT biha.set_sync_standbys({count})"),
+            format!("SELECT biha.set_sync_standbys_min({})", if waits { -1 } else { self.minimum }),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patronis_mode_does_not_weaken_the_chosen_level() {
+        for (standbys, minimum, level, is_strict, last) in [
+            (1, 0, Level::Node, false, "set_durability('node', 'continue')"),
+            (1, 0, Level::Node, true, "set_durability('node', 'wait')"),
+            (1, 0, Level::Site, false, "set_durability('site', 'continue')"),
+            (1, 1, Level::Node, false, "set_durability('node', 'wait')"),
+            (2, 0, Level::Node, false, "set_sync_standbys_min(0)"),
+            (2, 0, Level::Node, true, "set_sync_standbys_min(-1)"),
+            (2, 1, Level::Node, true, "set_sync_standbys_min(1)"),
+            (2, 1, Level::Site, true, "set_sync_standbys_min(-1)"),
+        ] {
+            let mode = Synchronous { standbys, minimum };
+            let statements = mode.statements(2, level, is_strict);
+            assert_eq!(
+                statements.last(),
+                Some(&format!("SELECT biha.{last}")),
+                "{mode:?} {level:?} {is_strict}"
+            );
         }
     }
 }
