@@ -1,7 +1,7 @@
 //! Network connections with TLS, and files of biha.
 //!
 //! **Architecture invariant:** no PostgreSQL, and no decision about roles or terms. Only the file functions
-//! block. The only threads are those that the caller lets [`ThreadResolver`] start.
+//! and [`own_address`] block. The only threads are those that the caller lets [`ThreadResolver`] start.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
@@ -20,6 +20,7 @@ mod limited;
 mod listen;
 mod magic;
 mod net;
+pub mod own_address;
 pub mod passfile;
 pub mod placeholders;
 pub mod quote;

@@ -5,7 +5,6 @@ mod logical_copies;
 mod lowered_settings;
 pub mod minimum_settings;
 pub mod origin_limit;
-mod own_address;
 mod passed_forks;
 mod prepared_transactions;
 mod required_settings;

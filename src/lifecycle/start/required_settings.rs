@@ -8,8 +8,8 @@ use std::path::Path;
 use once_cell::sync::OnceCell;
 use pgrx::PgLogLevel;
 
+use super::trial;
 use super::{BACKUP_LABEL, RECOVERY_SIGNAL};
-use super::{own_address, trial};
 use crate::files::{paths, state_files};
 use crate::lifecycle::messages::report;
 use crate::pg::{control, settings};
@@ -102,7 +102,7 @@ pub fn put_in_force() {
         &command.map(|command| limited(&command)).unwrap_or_default(),
     );
     if let (Some(list), Some(host)) = (settings::get(ADDRESSES), guc::HOST.get())
-        && let Some(completed) = own_address::completed(&list, &host.to_string_lossy())
+        && let Some(completed) = biha_io::own_address::completed(&list, &host.to_string_lossy())
     {
         settings::set_at_start(ADDRESSES, &completed);
         let _ = COMPLETED.set(completed);

@@ -341,3 +341,13 @@ fn commits_wait_for_standbys_between_a_conversion_and_the_restart() {
     }
     assert_eq!(server.query("SHOW synchronous_standby_names"), "ANY 1 (biha_node_1)");
 }
+
+#[test]
+fn a_conversion_opens_only_the_address_of_its_host() {
+    let server = Server::new(b"listen_addresses = '127.0.0.2'\n");
+    let mut args = server.convert_args(&[]);
+    let option = args.iter().position(|arg| *arg == "--listen-addresses").expect("there");
+    args.drain(option..option + 2);
+    assert!(server.bihactl(&args).status.success());
+    assert_eq!(server.query("SHOW listen_addresses"), "127.0.0.2, 127.0.0.1");
+}

@@ -41,9 +41,10 @@ pub struct NodeOptions {
     /// Port of biha's control channel [default: the PostgreSQL port + 1].
     #[arg(short = 'P', long, value_parser = clap::value_parser!(u16).range(1..), help_heading = "Node options")]
     pub biha_port: Option<u16>,
-    /// Addresses on which PostgreSQL listens (listen_addresses). The control channel is restricted only if this is the loopback address of --host.
-    #[arg(long, value_name = "LIST", default_value = "*", help_heading = "Node options")]
-    pub listen_addresses: String,
+    /// Addresses on which PostgreSQL listens (listen_addresses). The control channel is restricted only if this is the loopback address of
+    /// --host [default: those of a converted server and --host, otherwise all].
+    #[arg(long, value_name = "LIST", help_heading = "Node options")]
+    pub listen_addresses: Option<String>,
     /// Serve health checks and metrics over HTTP at this address, such as 10.0.0.1:8008 or *:8008 [default: off; an
     /// added node uses the leader's value if the leader listens on all addresses].
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = http_listen, help_heading = "Node options")]
@@ -101,7 +102,7 @@ impl NodeOptions {
             host: &node.host,
             port: node.port,
             biha_port: node.biha_port,
-            listen_addresses: &self.listen_addresses,
+            listen_addresses: self.listen_addresses.as_deref().unwrap_or("*"),
             http_listen: self.http_listen.as_ref(),
             nquorum: None,
             site: self.site.as_deref(),

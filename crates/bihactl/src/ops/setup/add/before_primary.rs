@@ -9,6 +9,7 @@ use super::{AddOptions, LocalNode, magic, standby_command_line};
 use crate::checks::{Findings, configuration};
 use crate::datadir::control;
 use crate::hint;
+use crate::ops::setup::addresses;
 use crate::reachability::unreachable;
 use crate::settings::first_node;
 use crate::steps::{next_settings, try_start};
@@ -41,6 +42,7 @@ pub fn check(args: &AddOptions, local: &LocalNode) -> Result<()> {
     // The standby will get the settings that the conversion derives from the primary's. Its own settings are the best substitute.
     let checksums = control(&server.tools, &dir.path)?.checksums;
     let mut conf = first_node(&settings, checksums, &args.node.wanted_settings(node));
+    addresses::keep(&mut conf, &args.node, server, &configuration::last_command_line(&dir.path))?;
     try_start(server, &settings, &conf)?;
     match patroni {
         Some(patroni) => patroni.check_standby_beforehand(&args.node, &mut conf)?,

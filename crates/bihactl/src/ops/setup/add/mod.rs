@@ -23,7 +23,7 @@ use super::existing_node::ExistingNode;
 use super::options::{Backup, NodeOptions};
 use super::patroni::{self, Patroni};
 use super::without_effect::AddWithoutEffect;
-use super::{former_doubt, shared};
+use super::{addresses, former_doubt, shared};
 use crate::certs::Certificate;
 use crate::checks::configuration::{Starter, last_command_line};
 use crate::checks::{self, Findings};
@@ -277,6 +277,9 @@ fn join(args: &AddOptions, local: LocalNode, magic: Magic, cluster: JoinedCluste
         }
         Mode::Regular => further_node(&leader_conf, libraries.as_deref(), &wanted),
     };
+    if args.convert_standby && !args.is_restored {
+        addresses::keep(&mut conf, &args.node, &server, &last_command_line(&dir.path))?;
+    }
     let (mut steps, by_hand) = steps(args, &dir, &cluster, node.id)?;
     let (command_line, mut additions) = match &patroni {
         Some(patroni) => {

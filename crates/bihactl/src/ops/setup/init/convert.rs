@@ -12,7 +12,7 @@ use crate::conf::{BihaConf, STANDBY_LIMITS};
 use crate::datadir::{Control, DataDir, Running, control};
 use crate::local_server::LocalServer;
 use crate::ops::setup::patroni::Patroni;
-use crate::ops::setup::{shared, upgraded, workers};
+use crate::ops::setup::{addresses, shared, upgraded, workers};
 use crate::outcome::{Advice, refused};
 use crate::plan::{self, Finish, NodeSpec};
 use crate::settings::{ServerSettings, first_node};
@@ -42,6 +42,10 @@ pub(super) fn run(
     let node = node_spec(args, args.node.server_port(Some(existing.port))?)?;
     check_ports(&mut findings, args, dir, &node);
     let mut conf = first_node(&existing.settings, existing.control.checksums, &wanted_settings(args, &node));
+    // The addresses in a copy's files are those of another machine.
+    if !args.is_copy {
+        addresses::keep(&mut conf, &args.node, &existing.server, &existing.command_line)?;
+    }
     let (finish, start_hint) = match patroni {
         Some(_) => (Finish::Restart, None),
         None => shared::finish_existing(dir, args.node.start, args.no_restart),

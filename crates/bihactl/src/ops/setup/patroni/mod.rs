@@ -218,9 +218,8 @@ impl Patroni {
     fn complete(&self, node: &mut NodeOptions) {
         node.inherited_http_port = self.daemon.as_ref().map(|_| self.listen.port);
         node.http_listen.get_or_insert_with(|| self.listen.clone());
-        if let Some(addresses) = self.written.get("listen_addresses").filter(|_| node.listen_addresses == "*")
-        {
-            node.listen_addresses = addresses.to_owned();
+        if node.listen_addresses.is_none() {
+            node.listen_addresses = self.written.get("listen_addresses").map(str::to_owned);
         }
         if !self.server.config_file.starts_with(&self.server.data_directory) {
             node.config_file = Some(self.server.config_file.clone());

@@ -24,7 +24,8 @@ pub fn completed(listen_addresses: &str, host: &str) -> Option<String> {
     is_left_out.then(|| items().chain([host]).collect::<Vec<_>>().join(", "))
 }
 
-fn resolve(name: &str) -> Vec<IpAddr> {
+/// The addresses of a name on this machine; none if the lookup fails.
+pub fn resolve(name: &str) -> Vec<IpAddr> {
     (name, 0).to_socket_addrs().map_or(Vec::new(), |found| found.map(|address| address.ip()).collect())
 }
 
