@@ -47,7 +47,7 @@ pub fn file(
     wanted.check_unused(cluster)?;
     let (title, interface, http) = (cluster.title(), &wanted.interface, options.balancer_http);
     let IpAndLength { address, length } = wanted.virtual_ip;
-    let check = format!("{ENV} {} check-balancer", programs.bihactl.display());
+    let check = format!("{ENV} {} check-balancer", programs.bihactl);
     let (name, needs) = match balancer {
         Balancer::Haproxy => {
             ("HAProxy", format!("the file of \"bihactl generate haproxy --http-listen {http}\""))

@@ -1,8 +1,7 @@
 //! Keepalived on each member: an address that is always at the leader.
 
 use std::env;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
@@ -48,22 +47,33 @@ pub const ENV: &str = "/usr/bin/env";
 
 /// The machine's programs, on which the file depends.
 pub struct Programs {
-    /// This program, by the name that it keeps when it is upgraded.
-    pub bihactl: PathBuf,
+    /// This program as a word of a script, by the name that it keeps when it is upgraded.
+    pub bihactl: String,
     /// Keepalived takes an interval below a second.
     short_intervals: bool,
 }
 
 impl Programs {
     /// Those of this machine. The other members are most likely as this one.
-    pub fn here() -> io::Result<Programs> {
+    pub fn here() -> Result<Programs> {
         let own = env::current_exe()?;
         let is_own = |path: &&Path| path.canonicalize().is_ok_and(|path| path == own);
-        let bihactl = USUAL.iter().map(Path::new).find(is_own).map_or_else(|| own.clone(), Path::to_owned);
+        let bihactl = script_word(USUAL.iter().map(Path::new).find(is_own).unwrap_or(&own))?;
         let said = Command::new(KEEPALIVED).arg("--version").output();
         let said = said.map(|said| [said.stdout, said.stderr].concat()).unwrap_or_default();
         let version = version(&String::from_utf8_lossy(&said));
         Ok(Programs { bihactl, short_intervals: version.is_some_and(|version| version >= SHORT_INTERVALS) })
+    }
+}
+
+/// A path as one word of a script. Keepalived splits a script at white space outside single quotes.
+fn script_word(path: &Path) -> Result<String> {
+    let has_meaning = |c: char| c.is_control() || "'\"\\$=".contains(c);
+    match path.to_str().filter(|text| !text.contains(has_meaning)) {
+        Some(text) if text.contains(' ') => Ok(format!("'{text}'")),
+        Some(text) => Ok(text.to_owned()),
+        None => Err(refused(format!("Keepalived cannot run a program with the path {path:?}"))
+            .hint(format!("Install bihactl as {}, and repeat this command.", USUAL[1]))),
     }
 }
 
@@ -80,7 +90,7 @@ pub fn file(cluster: &ReachableMembers, wanted: &ConfigAddress, programs: &Progr
     wanted.check_unused(cluster)?;
     let (title, interface) = (cluster.title(), &wanted.interface);
     let IpAndLength { address, length } = wanted.virtual_ip;
-    let bihactl = programs.bihactl.display();
+    let bihactl = &programs.bihactl;
     let interval = if programs.short_intervals { "0.2" } else { "1" };
     Ok(format!(
         "\
@@ -172,6 +182,16 @@ mod tests {
         cluster.members.iter_mut().for_each(|member| member.tls = true);
         let text = super::file(&cluster, &wanted("192.0.2.100/24"), &programs(true)).expect("a file");
         assert!(text.contains("8008 --https\"\n") && text.contains("    interval 0.2\n"), "{text}");
+    }
+
+    #[test]
+    fn a_path_stays_one_word() {
+        let word = |path: &str| script_word(Path::new(path)).ok();
+        assert_eq!(word("/usr/bin/bihactl").as_deref(), Some("/usr/bin/bihactl"));
+        assert_eq!(word("/opt/my tools/bihactl").as_deref(), Some("'/opt/my tools/bihactl'"));
+        for path in ["/it's/bihactl", "/a\"b/bihactl", "/a\nb/bihactl", "/$HOME/bihactl"] {
+            assert_eq!(word(path), None, "{path}");
+        }
     }
 
     #[test]
