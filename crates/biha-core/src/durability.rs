@@ -172,8 +172,9 @@ impl Settings {
         self.is_based_on_default() && self.sync_standbys_min == 0
     }
 
-    /// A leader of version 0.7.0 changes the level without changing its origin.
-    fn is_based_on_default(&self) -> bool {
+    /// Whether nobody has chosen a level, although `sync_sites` may be set. A leader of version 0.7.0 changes the level without changing
+    /// its origin.
+    pub fn is_based_on_default(&self) -> bool {
         self.level_origin == LevelOrigin::Default
             && self.durability == Durability { level: Level::Node, standbys_overridden: false }
     }

@@ -98,7 +98,7 @@ impl ClusterConfig {
     pub(crate) fn commits_continue_without(&self, failed: &[NodeId]) -> bool {
         let left = u32::try_from(self.max_sync_standbys().saturating_sub(failed.len())).unwrap_or(u32::MAX);
         let may_relax = u32::try_from(self.settings.sync_standbys_min).is_ok_and(|min| left >= min);
-        left >= self.settings.sync_standbys || may_relax && !self.relaxed(left, failed).is_empty()
+        left >= self.settings.sync_standbys || may_relax && !self.next_relaxations(left, failed).is_empty()
     }
 
     /// The number of synchronous standbys that there can be: all voters that receive WAL, except the leader.
@@ -121,19 +121,44 @@ impl ClusterConfig {
         !self.two_leaders_possible() && k + 1 + self.nquorum() > self.voters().count()
     }
 
+    /// The next configurations on the way to `count` standbys; none if there is no way. Five voters reach no standby only through four voters.
+    pub(crate) fn next_relaxations(&self, count: u32, missing: &[NodeId]) -> Vec<ClusterConfig> {
+        let direct = self.relaxed(count, missing);
+        if !direct.is_empty() || count + 1 >= self.settings.sync_standbys {
+            return direct;
+        }
+        let reaches_count = |step: &ClusterConfig| {
+            let missing: Vec<NodeId> = step.wal_voters().filter(|id| missing.contains(id)).collect();
+            !step.relaxed(count, &missing).is_empty()
+        };
+        // The steps differ only in who loses the vote.
+        let steps = self.relaxed(count + 1, missing);
+        if steps.first().is_some_and(reaches_count) { steps } else { Vec::new() }
+    }
+
     /// The configurations in which commits wait for only `count` standbys, because these voters are missing; the best
     /// one first. If every quorum has every commit now, it has in them, too: where the lower number alone would not
-    /// do, a missing voter loses its vote, as a joining member, until it has caught up.
-    pub(crate) fn relaxed(&self, count: u32, missing: &[NodeId]) -> Vec<ClusterConfig> {
-        let mut lowered = self.clone();
-        lowered.settings.relax_to(count);
-        let without_vote = |id: &NodeId| {
-            let mut config = lowered.clone();
-            config.suspend_vote(*id);
+    /// do, a missing voter loses its vote, as a joining member, until it has caught up. Of four voters two must lose
+    /// their votes. That does not work with more voters, whose quorums could then lack an earlier commit.
+    fn relaxed(&self, count: u32, missing: &[NodeId]) -> Vec<ClusterConfig> {
+        let without_votes = |ids: &[NodeId]| {
+            let mut config = self.clone();
+            config.settings.relax_to(count);
+            ids.iter().for_each(|id| config.suspend_vote(*id));
             config
         };
-        let all = std::iter::once(lowered.clone()).chain(missing.iter().map(without_vote));
+        let is_safe = |new: &ClusterConfig| new.quorums_overlap(self) && !self.may_lose_commits(&[], new);
+        let without_two = missing.get(..2).map(without_votes).filter(is_safe);
+        let all = std::iter::once(without_votes(&[]))
+            .chain(missing.chunks(1).map(without_votes))
+            .chain(without_two);
         all.filter(|new| !self.quorums_have_commits() || new.quorums_have_commits()).collect()
+    }
+
+    /// Does each quorum share a voter with each quorum of `larger`, which has all these voters?
+    pub(crate) fn quorums_overlap(&self, larger: &ClusterConfig) -> bool {
+        let is_part = self.voters().all(|id| larger.voters().any(|voter| voter == id));
+        is_part && self.nquorum() + larger.nquorum() > larger.voters().count()
     }
 
     /// Takes the vote of a member that lacks commits in relaxed mode.
@@ -224,6 +249,17 @@ mod tests {
             [&[1][..], &[1, 2], &[1, 2, 3], &[1, 2, 3, 4]].map(counts),
             [(1, 1), (2, 2), (3, 3), (3, 4)]
         );
+    }
+
+    #[test]
+    fn up_to_five_voters_continue_without_any_standby() {
+        for voters in 2..=7 {
+            let mut config = of(&Vec::from_iter(1..=voters));
+            config.settings.apply_default_level();
+            config.derive_standbys();
+            let followers: Vec<NodeId> = (2..=voters).map(NodeId).collect();
+            assert_eq!(config.commits_continue_without(&followers), voters <= 5, "{voters}");
+        }
     }
 
     #[test]

@@ -232,6 +232,45 @@ fn commits_resume_at_two_sites() {
     enumerate([1, 2].map(with_referee), Level::Site);
 }
 
+/// Loses the first `lost` followers, and lets the next `starved` ones answer without receiving WAL. A referee comes last.
+fn starve(config: &ClusterConfig, lost: usize, starved: usize) -> Result<(), String> {
+    let mut cluster = start(1, config, 0);
+    cluster.checks.lossless = true;
+    let leader = wait(&mut cluster, "all to follow", all_follow)?;
+    expect_rule(&mut cluster, "the start")?;
+    let followers: Vec<NodeId> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
+    let (lost, others) = followers.split_at(lost);
+    lost.iter().for_each(|id| cluster.kill_host(*id));
+    others[..starved].iter().for_each(|id| cluster.net.cut_wal(leader, *id));
+    expect_rule(&mut cluster, "the faults")?;
+
+    cluster.heal();
+    lost.iter().for_each(|id| cluster.boot(*id));
+    expect_rule(&mut cluster, "the end of the faults")?;
+    cluster.kill_host(leader);
+    expect_rule(&mut cluster, "the loss of the leader").map(drop)
+}
+
+#[test]
+fn commits_resume_beside_followers_that_answer_and_receive_no_wal() {
+    let mut failures = Vec::new();
+    for referee in [None, Some(Mode::Referee), Some(Mode::RefereeWithWal)] {
+        for nodes in 2..=5 - u32::from(referee.is_some()) {
+            let mut config = shape(nodes, referee);
+            config.settings.apply_default_level();
+            config.derive_standbys();
+            for lost in 0..=(config.members.len() - 1) / 2 {
+                // Only the connection counts for a referee, whose agent replaces a receiver that writes nothing.
+                for starved in 1..nodes as usize - lost {
+                    let case = format!("{nodes} nodes, {referee:?}, {lost} lost, {starved} starved");
+                    failures.extend(starve(&config, lost, starved).err().map(|why| format!("{case}: {why}")));
+                }
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{} cases fail:\n{}", failures.len(), failures.join("\n"));
+}
+
 /// Lets a node be elected from which no standby receives WAL. Returns whether it turns clients away before it accepts writes.
 fn new_leader_turns_clients_away(when: WhenUnavailable) -> Result<bool, String> {
     let mut config = shape(3, None);

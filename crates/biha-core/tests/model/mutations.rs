@@ -83,6 +83,8 @@ mutations! {
 
     /// In relaxed mode commits wait for fewer standbys only once a quorum has that configuration.
     relaxing_waits_for_a_quorum: RelaxedAtOnce in relaxing, 1 breaks s3;
+    /// The same holds if two of four voters lose their votes.
+    relaxing_by_two_votes_waits_for_a_quorum: RelaxedAtOnce in two_votes, 1 breaks s3;
     /// A standby whose vote was taken gets it back when it has all that was acknowledged without it.
     returned_standbys_catch_up_before_they_vote: ReturnedAtOnce in relaxed, 1 breaks s3;
     /// An absent member gets its vote back only when another standby has all commits.

@@ -53,7 +53,9 @@ scenarios! {
     swap_of_sites
     two_changes
     two_tails
+    two_votes
     unanswered_hand_over
+    unconfirmed_relaxation
     vote_transfer
     withdrawn_relaxation
 }

@@ -414,6 +414,55 @@ pub fn withdrawn_relaxation() -> Scenario {
     }
 }
 
+/// As [`relaxing`] at the default level, but the leader has restarted, and reaches only the standby. It has just transferred the referee's
+/// vote, while the other two members still have the configuration in which they are a quorum.
+pub fn unconfirmed_relaxation() -> Scenario {
+    Scenario {
+        name: "unconfirmed_relaxation",
+        before: |turn| {
+            let is_joining =
+                |turn: &Turn, id| turn.state.host(NodeId(1)).disk.config.members[&NodeId(id)].joining;
+            let is_leaders =
+                |item: &Item| matches!(item, Item::Deliver(_, envelope) if envelope.from == NodeId(1));
+            turn.cut(NodeId(1), NodeId(2));
+            turn.run_until(|turn| is_joining(turn, 2));
+            turn.state.queue.retain(|item| !is_leaders(item));
+            turn.heal();
+            turn.isolate(NodeId(3));
+            turn.end(NodeId(1));
+            turn.server_gone(NodeId(1));
+            turn.state.queue.retain(|item| !is_leaders(item));
+            turn.start(NodeId(1), None);
+            turn.run_until(|turn| is_joining(turn, 3));
+        },
+        ..vote_transfer()
+    }
+}
+
+/// Four nodes, of which node 4 is cut off and nodes 2 and 3 receive no WAL. The leader has just taken two votes, which no other member
+/// knows yet.
+pub fn two_votes() -> Scenario {
+    let mut model = Scenario::new("two_votes", 4);
+    model.config.settings.apply_default_level();
+    model.config.derive_standbys();
+    Scenario {
+        leases: false,
+        before: |turn| {
+            turn.isolate(NodeId(4));
+            turn.commit(NodeId(1));
+            while turn.state.host(NodeId(1)).disk.config.voters().count() > 2 {
+                assert!(turn.state.left.instants > 0, "the leader keeps all votes");
+                turn.state.queue.retain(|item| !matches!(item, Item::Pull(_)));
+                turn.next();
+            }
+        },
+        left: left(4, 1, 1),
+        faults: Faults::COARSE,
+        reaches: &[SECOND_TERM, COMMITTED],
+        ..model
+    }
+}
+
 /// Three nodes in relaxed mode. Node 3 is cut off, and has lost its vote while node 2 received nothing and the leader committed alone.
 /// Node 2 streams again, but the newest commit is still on its way. Once it has that, node 3 gets its vote back.
 pub fn returned_vote() -> Scenario {

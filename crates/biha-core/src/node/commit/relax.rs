@@ -30,8 +30,9 @@ impl Node {
             return;
         }
         let mut missing = self.failed_standbys(&self.config);
-        // If one of them must lose its vote, that is not the one which is catching up.
-        missing.sort_by_key(|id| leader.ack(*id).is_some_and(|ack| ack.streaming));
+        // If some of them must lose their votes, those stay that are catching up, and otherwise those that answer.
+        let answers = |id| leader.is_live(id, self.now, self.election_timeout());
+        missing.sort_by_key(|id| (answers(*id), leader.ack(*id).is_some_and(|ack| ack.streaming)));
         let left = self.config.max_sync_standbys().saturating_sub(missing.len());
         let is_back = |id: &NodeId| self.is_caught_up(*id) && self.can_confirm(*id);
         let back = self.config.wal_voters().filter(is_back).count().min(full);
@@ -52,7 +53,7 @@ impl Node {
 
     /// Lets commits wait for `count` standbys only, if no acknowledged commit can be lost by it.
     fn relax(&mut self, count: usize, missing: &[NodeId]) {
-        let choices = self.config.relaxed(count as u32, missing);
+        let choices = self.config.next_relaxations(count as u32, missing);
         let Some(config) = choices.into_iter().find(|config| self.may_relax_to(config)) else { return };
         let nodes: Vec<String> = missing.iter().map(|id| format!("node {id}")).collect();
         let why = match nodes.len() {
@@ -61,7 +62,7 @@ impl Node {
             _ => format!("{} are not streaming", nodes.join(" and ")),
         };
         let mut cause = format!("{}: {why}", config.settings.commits_wait_for());
-        if let Some(id) = missing.iter().find(|id| config.members.get(id).is_some_and(|m| m.joining)) {
+        for id in missing.iter().filter(|id| config.members.get(id).is_some_and(|m| m.joining)) {
             cause.push_str(&format!(". Node {id} has no vote and cannot lead until it has caught up"));
         }
         if self.keeps_inherited(&config) {
