@@ -17,6 +17,7 @@ pub fn of(status: &Status) -> Cluster {
         nquorum: status.config.nquorum(),
         service_mode: settings.service_mode,
         standbys: Awaited { now: settings.sync_standbys, configured: settings.full_sync_standbys() },
+        least_standbys: u32::try_from(settings.sync_standbys_min).ok(),
         missing_standbys: status.missing_standbys(),
         sites: Awaited { now: settings.sync_sites_now, configured: settings.sync_sites },
         max_loss: settings.max_loss.map(|bound| (bound.to_string(), status.max_loss_is_in_force())),

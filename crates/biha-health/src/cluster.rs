@@ -111,6 +111,8 @@ pub struct Cluster {
     pub nquorum: usize,
     pub service_mode: bool,
     pub standbys: Awaited,
+    /// `sync_standbys_min`; `None` without relaxed mode.
+    pub least_standbys: Option<u32>,
     /// See [`biha_core::ClusterConfig::missing_standbys`].
     pub missing_standbys: Option<MissingStandbys>,
     pub sites: Awaited,

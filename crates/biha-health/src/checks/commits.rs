@@ -175,11 +175,7 @@ fn missing_confirmations(cluster: &Cluster, standbys: &Standbys) -> Option<Probl
             format!(
                 "commits wait: {synchronous} of the {needed} required synchronous standbys confirm WAL{silent}"
             ),
-            &format!(
-                "Start, repair or add followers. With synchronous_commit = remote_apply, only those count that replay WAL. The waiting \
-                 commits complete as soon as enough followers have caught up. To continue with fewer copies meanwhile: \
-                 bihactl settings set biha.sync_standbys_min={synchronous}"
-            ),
+            &standbys_remedy(cluster, synchronous),
         ),
         _ if other_sites < cluster.sites.now as usize => problem(
             format!(
@@ -191,6 +187,18 @@ fn missing_confirmations(cluster: &Cluster, standbys: &Standbys) -> Option<Probl
         ),
         _ => None,
     }
+}
+
+/// Names a lower minimum only if the present one is what keeps commits waiting.
+fn standbys_remedy(cluster: &Cluster, working: usize) -> String {
+    let remedy = "Start, repair or add followers. With synchronous_commit = remote_apply, only those count that replay WAL. The waiting \
+                  commits complete as soon as enough followers have caught up.";
+    if cluster.least_standbys.is_some_and(|least| least as usize <= working) {
+        return remedy.to_owned();
+    }
+    format!(
+        "{remedy} To continue with fewer copies meanwhile: bihactl settings set biha.sync_standbys_min={working}"
+    )
 }
 
 #[cfg(test)]
@@ -211,6 +219,16 @@ mod tests {
         assert_eq!(detail(&cluster, 2, true), None);
         let expected = "commits wait: 0 of the 1 required synchronous standbys confirm WAL (no confirmation from node 3)";
         assert_eq!(detail(&cluster, 2, false).as_deref(), Some(expected));
+    }
+
+    #[test]
+    fn the_remedy_never_keeps_or_raises_the_minimum() {
+        for (least_standbys, working, lowers) in
+            [(None, 0, true), (Some(1), 0, true), (Some(0), 0, false), (Some(0), 1, false)]
+        {
+            let remedy = standbys_remedy(&Cluster { least_standbys, ..three() }, working);
+            assert_eq!(remedy.contains("sync_standbys_min"), lowers, "{least_standbys:?} {working}");
+        }
     }
 
     #[test]

@@ -170,6 +170,7 @@ fn cluster(client: &mut Client, view: &ClusterView) -> Result<Cluster> {
             now: view.sync_standbys_now.map_or(standbys, i32::unsigned_abs),
             configured: standbys,
         },
+        least_standbys: u32::try_from(view.sync_standbys_min).ok(),
         missing_standbys: None,
         sites: Awaited { now: view.sync_sites_now, configured: view.sync_sites },
         max_loss: view.max_loss.as_ref().map(|max_loss| (max_loss.bound.clone(), max_loss.in_force)),
