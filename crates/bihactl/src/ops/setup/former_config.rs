@@ -27,7 +27,7 @@ pub fn keeps_level(former: &Settings) -> bool {
         Level::Async => {
             former.level_origin == LevelOrigin::Operator && synchronous_changes(former).is_empty()
         }
-        Level::Node | Level::Site => !former.has_default_level(),
+        Level::Node | Level::Site => !former.is_based_on_default(),
     }
 }
 
@@ -152,6 +152,9 @@ mod tests {
         assert!(!keeps_level(&former), "the default of version 0.7.0");
         former.apply_default_level();
         assert!(!keeps_level(&former));
+        let mut with_sites = former.clone();
+        with_sites.set(Setting::SyncSites(1));
+        assert!(!keeps_level(&with_sites), "a strict level would keep the first node from committing");
         former.set(Setting::SyncStandbys(1));
         assert!(!keeps_level(&former), "the default protects commits until the statement is run");
         for level in [Level::Async, Level::Node] {

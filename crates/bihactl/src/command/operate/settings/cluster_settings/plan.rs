@@ -125,6 +125,12 @@ fn wanted_commits(now: &Settings, wanted: &Wanted) -> Result<ChosenCommits, Diag
     {
         goal = ChosenCommits { max_loss, when, standbys_min: None, ..goal };
     }
+    // The number has replaced the default level, and a reset must not leave the cluster asynchronous.
+    let resets_number = goal.standbys.is_some() && wanted.of_cluster.get(SYNC_STANDBYS) == Some(&None);
+    if resets_number && goal.level == Level::Async && goal.effective_sites() == 0 {
+        goal =
+            ChosenCommits { level: Level::Node, when: WhenUnavailable::Continue, standbys_min: None, ..goal };
+    }
     for (name, setting) in &wanted.of_cluster {
         match (name.as_str(), setting) {
             (_, Some(Setting::SyncStandbys(count))) => goal.standbys = Some(*count),
@@ -332,6 +338,19 @@ mod tests {
         ] {
             assert_eq!(changed(&default, file).settings, changed(&cluster(3), file).settings, "{file}");
         }
+    }
+
+    #[test]
+    fn a_reset_of_sync_standbys_does_not_end_synchronous_replication() {
+        let mut wanted = Wanted::default();
+        wanted.set(Role::All, None, SYNC_STANDBYS, None).expect("a setting");
+        let reset = |config: ClusterConfig| {
+            let plan = Plan::new(config, Some(NodeId(1)), &wanted).expect("a plan");
+            ChosenCommits::of(&plan.result().settings)
+        };
+        let default = ChosenCommits::of(&changed(&cluster(3), "biha.durability = 'node,continue'").settings);
+        assert_eq!(reset(changed(&cluster(3), "biha.sync_standbys = 2")), default);
+        assert_eq!(reset(cluster(3)).level, Level::Async);
     }
 
     #[test]
