@@ -130,8 +130,22 @@ impl Node {
         others.filter(|id| self.is_stalled_standby(*id) || !self.can_confirm(*id)).collect()
     }
 
+    /// Refuses a higher minimum that would not hold, because relaxed mode raises the number only when the standbys are back.
+    fn check_minimum_holds(&self, new: &ClusterConfig) -> Result<(), CommandError> {
+        let settings = &new.settings;
+        let minimum = u32::try_from(settings.sync_standbys_min).unwrap_or(settings.full_sync_standbys());
+        let is_changed = settings.sync_standbys_min != self.config.settings.sync_standbys_min;
+        let mut missing = self.failed_standbys(new);
+        missing.extend(&settings.former_voters);
+        if !is_changed || settings.sync_standbys >= minimum || missing.is_empty() {
+            return Ok(());
+        }
+        Err(too_few_working(settings.sync_standbys as usize, minimum, &missing))
+    }
+
     /// Refuses a change after which commits would wait for standbys that do not work, unless they wait already.
     pub(in crate::node) fn check_commits_continue(&self, new: &ClusterConfig) -> Result<(), CommandError> {
+        self.check_minimum_holds(new)?;
         let would_wait = |config: &ClusterConfig| {
             config.enforces_sync_commit() && !config.commits_continue_without(&self.failed_standbys(config))
         };
@@ -139,14 +153,16 @@ impl Node {
             return Ok(());
         }
         let failed = self.failed_standbys(new);
-        let nodes: Vec<String> = failed.iter().map(|id| format!("node {id}")).collect();
-        Err(invalid(
-            format!(
-                "after this change commits would wait: {} of the {} required synchronous standbys would work",
-                new.max_sync_standbys() - failed.len(),
-                new.settings.sync_standbys
-            ),
-            format!("Nothing was changed. Start or repair {} first.", nodes.join(" and ")),
-        ))
+        Err(too_few_working(new.max_sync_standbys() - failed.len(), new.settings.sync_standbys, &failed))
     }
+}
+
+fn too_few_working(working: usize, required: u32, failed: &[NodeId]) -> CommandError {
+    let nodes: Vec<String> = failed.iter().map(|id| format!("node {id}")).collect();
+    invalid(
+        format!(
+            "after this change commits would wait: {working} of the {required} required synchronous standbys would work"
+        ),
+        format!("Nothing was changed. Start or repair {} first.", nodes.join(" and ")),
+    )
 }
