@@ -63,7 +63,7 @@ pub fn checked_problems(status: &Status, checks: &Checks) -> Vec<Problem> {
             "commits wait: too few other nodes confirm WAL",
             remedy,
         );
-        began_at(wait.start, problem.with_command("bihactl status"))
+        began_at(wait.start, problem.with_command("bihactl doctor"))
     });
     let (databases, choices) = (board::outcomes::databases(), board::incidents::current().choices);
     let mut problems = Vec::from_iter(waiting);

@@ -149,7 +149,9 @@ fn hint(status: Option<&Status>, leader: u32) -> String {
         (Some(place), _) => format!("Leadership is moving to {place}; connect there."),
         (None, Some(biha_core::MissingStandbys { working, needed, is_below_minimum })) => {
             let remedy = match is_below_minimum {
-                true => format!(", or after biha.set_sync_standbys_min({working})"),
+                true => format!(
+                    ", or after this statement in biha_db: SELECT biha.set_sync_standbys_min({working})"
+                ),
                 false => String::new(),
             };
             format!(
