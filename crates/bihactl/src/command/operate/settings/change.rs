@@ -4,6 +4,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::{Error, Result};
+use biha_health::Code;
 use serde_json::Value;
 
 use super::cluster_settings::{Difference, Setters, Shown, Wanted, read_config};
@@ -13,7 +14,7 @@ use crate::conf::{Change, LOWERED_LIMITS, Parameters};
 use crate::hint::bihactl;
 use crate::outcome::{Advice, failed, is_refusal, refused};
 use crate::sql::parameters::{self, Version};
-use crate::sql::{Client, Login};
+use crate::sql::{Client, Login, health};
 use crate::{report, ui};
 
 /// Changes only the parameters; see [`store`].
@@ -71,6 +72,9 @@ fn store(
     make: impl FnOnce(&mut Client, Version) -> Result<Parameters>,
 ) -> Result<Vec<Change>> {
     let (mut cluster, superuser) = reach_as_superuser(args)?;
+    if !args.dry_run {
+        warn_if_commits_wait(&mut cluster)?;
+    }
     let current = parameters::begin(&mut cluster.leader)?;
     let wanted = make(&mut cluster.leader, current.clone())?;
     if args.dry_run {
@@ -121,6 +125,16 @@ fn store(
         (true, true) => "would be changed: no node has refused the parameters".to_owned(),
     });
     Ok(changes)
+}
+
+/// Says why the command is about to wait. That is no reason for a refusal, because a parameter may be the cause.
+fn warn_if_commits_wait(cluster: &mut Cluster) -> Result<()> {
+    let problems = health::listed(&mut cluster.leader, &cluster.view)?;
+    if let Some(problem) = problems.iter().find(|problem| problem.is(Code::CommitsWaiting)) {
+        let text = format!("a change of the cluster parameters is a commit, and {}", problem.detail);
+        ui::warn(&text, &health::remedy(problem));
+    }
+    Ok(())
 }
 
 /// No session stays open while the operator edits. The file is kept if its content cannot be applied.
