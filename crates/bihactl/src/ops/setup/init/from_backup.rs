@@ -97,8 +97,10 @@ fn with_former_config(
     args.minnodes = args.minnodes.or(settings.minnodes);
     let level = settings.durability.level;
     if !args.chooses_durability() && former_config::keeps_level(&former.settings) {
+        let continues = level != Level::Async && settings.when_unavailable() == WhenUnavailable::Continue;
+        let suffix = if continues { ",continue" } else { "" };
         ui::note(&format!(
-            "the new cluster has durability {}, as the lost one had. --durability chooses another level",
+            "the new cluster has durability {}{suffix}, as the lost one had. --durability chooses another level",
             level.name()
         ));
         args.durability = Some((level, settings.when_unavailable()));
