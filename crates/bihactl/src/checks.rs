@@ -334,15 +334,32 @@ pub fn convert(findings: &mut Findings, now: &ServerSettings, control: &Control,
 /// Refuses a conversion that would silently end synchronous replication, because only members can confirm commits.
 pub fn standby_names(findings: &mut Findings, now: &ServerSettings) {
     let names = now.get("synchronous_standby_names");
-    if !names.is_empty() {
-        unconverted_standbys(findings, &format!("synchronous_standby_names is \"{names}\""));
+    let cause = format!("synchronous_standby_names is \"{names}\"");
+    match number_of_standbys(names) {
+        0 => {}
+        1 => unconverted_standbys(findings, &cause),
+        count => findings.error(
+            format!("{cause}, {UNCONVERTED}"),
+            format!(
+                "Add --sync-standbys {count}, so that commits wait until so many are converted. With --durability instead, commits may wait \
+                 for fewer standbys than now."
+            ),
+        ),
     }
 }
+
+/// How many standbys a commit waits for with this value of `synchronous_standby_names`.
+pub fn number_of_standbys(names: &str) -> i32 {
+    let count = names.split_once('(').and_then(|(head, _)| head.split_whitespace().next_back()?.parse().ok());
+    count.unwrap_or(i32::from(!names.trim().is_empty()))
+}
+
+const UNCONVERTED: &str = "but a standby confirms no commit until it is converted too";
 
 /// Leaves it to the operator what commits do until a synchronous standby is converted. `cause` says why there is one.
 pub fn unconverted_standbys(findings: &mut Findings, cause: &str) {
     findings.error(
-        format!("{cause}, but a standby confirms no commit until it is converted too"),
+        format!("{cause}, {UNCONVERTED}"),
         "Add --durability node, so that commits wait until then, or --durability node,continue, so that they are acknowledged without a \
          standby until then.",
     );
@@ -352,6 +369,15 @@ pub fn unconverted_standbys(findings: &mut Findings, cause: &str) {
 mod tests {
     use super::*;
     use crate::datadir::Running;
+
+    #[test]
+    fn the_number_of_standbys_follows_from_their_names() {
+        for (names, count) in
+            [("", 0), ("a, b", 1), ("*", 1), ("2 (a, b)", 2), ("ANY 2 (a,b,c)", 2), ("first 3(*)", 3)]
+        {
+            assert_eq!(number_of_standbys(names), count, "{names}");
+        }
+    }
 
     #[test]
     fn a_host_is_refused_if_a_member_could_not_have_it() {

@@ -155,7 +155,7 @@ pub(super) fn check_durability(findings: &mut Findings, args: &InitOptions) {
         let needed = if level == Level::Site { "a node at another site" } else { "a follower" };
         findings.warn(
             format!("with durability {} commits wait until the cluster has {needed}", level.name()),
-            format!("Add it with: {}", hint::add_node(Placeholder::Dir)),
+            format!("Add it with: {}", add_follower(args)),
         );
     }
     if matches!(args.durability, Some((Level::Site, _))) && args.node.site.is_none() {
@@ -163,6 +163,15 @@ pub(super) fn check_durability(findings: &mut Findings, args: &InitOptions) {
             "durability site needs the site of this node",
             "Add --site NAME. In a container, set BIHA_SITE.",
         );
+    }
+}
+
+/// The command that adds a follower. A converted primary usually has standbys, which need no copy.
+fn add_follower(args: &InitOptions) -> String {
+    let command = hint::add_node(Placeholder::Dir);
+    match args.convert && !args.is_copy {
+        true => format!("{command}. For an existing standby, add --convert-standby."),
+        false => command.to_string(),
     }
 }
 
@@ -182,7 +191,7 @@ pub(super) fn check_cluster_options(findings: &mut Findings, args: &InitOptions)
     if args.sync_standbys > Some(0) {
         findings.warn(
             "with --sync-standbys commits wait until the cluster has followers",
-            format!("Add them with: {}", hint::add_node(Placeholder::Dir)),
+            format!("Add them with: {}", add_follower(args)),
         );
     }
 }

@@ -218,10 +218,8 @@ impl Config {
         let names = [&self.local, &self.dynamic]
             .into_iter()
             .find_map(|section| parameters_in(section).remove("synchronous_standby_names"))?;
-        let count =
-            names.split_once('(').and_then(|(head, _)| head.split_whitespace().next_back()?.parse().ok());
-        let standbys = count.unwrap_or(1);
-        (!names.trim().is_empty()).then_some(Synchronous { standbys, minimum: standbys })
+        let standbys = crate::checks::number_of_standbys(&names);
+        (standbys > 0).then_some(Synchronous { standbys, minimum: standbys })
     }
 
     /// The dynamic parameters as cluster parameters. `written` are the values that Patroni has validated and put into postgresql.conf,
