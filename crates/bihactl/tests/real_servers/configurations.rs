@@ -332,14 +332,6 @@ fn commits_wait_for_standbys_between_a_conversion_and_the_restart() {
     assert!(server.convert(&["--durability=node", "--no-restart"]).status.success());
     reload();
     assert_eq!(server.query("SHOW synchronous_standby_names"), "away");
-
-    server.world.stop(&server.data);
-    server.start(&[]);
-    let started = Instant::now();
-    while server.query("SELECT pg_is_in_recovery()") == "t" {
-        assert!(started.elapsed() < Duration::from_secs(60), "it was not promoted");
-    }
-    assert_eq!(server.query("SHOW synchronous_standby_names"), "ANY 1 (biha_node_1)");
 }
 
 #[test]
