@@ -439,8 +439,8 @@ pub fn unconfirmed_relaxation() -> Scenario {
     }
 }
 
-/// Four nodes, of which node 4 is cut off and nodes 2 and 3 receive no WAL. The leader has just taken two votes, which no other member
-/// knows yet.
+/// Four nodes, of which node 4 was cut off and nodes 2 and 3 received no WAL. The leader has just taken two votes. At this moment it is cut
+/// off itself, and nobody else knows that.
 pub fn two_votes() -> Scenario {
     let mut model = Scenario::new("two_votes", 4);
     model.config.settings.apply_default_level();
@@ -455,6 +455,10 @@ pub fn two_votes() -> Scenario {
                 turn.state.queue.retain(|item| !matches!(item, Item::Pull(_)));
                 turn.next();
             }
+            turn.heal();
+            turn.isolate(NodeId(1));
+            let told = |item: &Item| matches!(item, Item::Deliver(_, envelope) if envelope.from == NodeId(1));
+            turn.state.queue.retain(|item| !told(item) && !matches!(item, Item::Pull(_)));
         },
         left: left(4, 1, 1),
         faults: Faults::COARSE,
