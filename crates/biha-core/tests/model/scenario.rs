@@ -8,7 +8,7 @@ use super::happen::Turn;
 use super::host::Host;
 use super::mutation::Mutation;
 use super::shared::Shared;
-use super::state::{Left, Seen, State};
+use super::state::{Item, Left, Seen, State};
 
 /// How many ms a slow and a fast clock count in an instant of 1000 ms. They differ by the 10 % by which a
 /// lease is shorter than a promise.
@@ -184,6 +184,11 @@ impl Turn<'_> {
         let place = self.model.commands.len() - self.state.left.commands as usize;
         self.state.left.commands -= 1;
         self.step(id, Input::Command(place as RequestId, self.model.commands[place].clone()));
+    }
+
+    /// Drops the messages that this node has sent and that have not arrived yet.
+    pub fn lose_messages_of(&mut self, id: NodeId) {
+        self.state.queue.retain(|item| !matches!(item, Item::Deliver(_, envelope) if envelope.from == id));
     }
 
     pub fn isolate(&mut self, id: NodeId) {

@@ -338,8 +338,7 @@ pub fn relaxing() -> Scenario {
             turn.cut(NodeId(1), NodeId(2));
             turn.run_until(|turn| turn.state.host(NodeId(1)).disk.config.settings.is_relaxed());
             turn.isolate(NodeId(1));
-            let told = |item: &Item| matches!(item, Item::Deliver(_, envelope) if envelope.from == NodeId(1));
-            turn.state.queue.retain(|item| !told(item));
+            turn.lose_messages_of(NodeId(1));
         },
         left: left(4, 1, 1),
         faults: Faults::COARSE,
@@ -422,16 +421,14 @@ pub fn unconfirmed_relaxation() -> Scenario {
         before: |turn| {
             let is_joining =
                 |turn: &Turn, id| turn.state.host(NodeId(1)).disk.config.members[&NodeId(id)].joining;
-            let is_leaders =
-                |item: &Item| matches!(item, Item::Deliver(_, envelope) if envelope.from == NodeId(1));
             turn.cut(NodeId(1), NodeId(2));
             turn.run_until(|turn| is_joining(turn, 2));
-            turn.state.queue.retain(|item| !is_leaders(item));
+            turn.lose_messages_of(NodeId(1));
             turn.heal();
             turn.isolate(NodeId(3));
             turn.end(NodeId(1));
             turn.server_gone(NodeId(1));
-            turn.state.queue.retain(|item| !is_leaders(item));
+            turn.lose_messages_of(NodeId(1));
             turn.start(NodeId(1), None);
             turn.run_until(|turn| is_joining(turn, 3));
         },
@@ -457,8 +454,8 @@ pub fn two_votes() -> Scenario {
             }
             turn.heal();
             turn.isolate(NodeId(1));
-            let told = |item: &Item| matches!(item, Item::Deliver(_, envelope) if envelope.from == NodeId(1));
-            turn.state.queue.retain(|item| !told(item) && !matches!(item, Item::Pull(_)));
+            turn.lose_messages_of(NodeId(1));
+            turn.state.queue.retain(|item| !matches!(item, Item::Pull(_)));
         },
         left: left(4, 1, 1),
         faults: Faults::COARSE,
