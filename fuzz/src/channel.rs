@@ -151,7 +151,7 @@ fn network(tls: Option<TlsConfig>) -> Network {
         node,
         incarnation,
         tag,
-        address: None,
+        addresses: Vec::new(),
         port: 0,
         tls,
         resolver,

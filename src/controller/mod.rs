@@ -137,7 +137,7 @@ impl Controller {
             node: guc::node_id(),
             incarnation: node.hard().incarnation,
             tag: node.memory().tag,
-            address: own_machine::only_loopback_address(),
+            addresses: own_machine::control_addresses(),
             port: guc::control_port(),
             tls,
             resolver: Box::new(ThreadResolver::new(|job| {
@@ -278,7 +278,6 @@ impl Controller {
     fn step(&mut self, input: Input) {
         let outputs = self.node.step(clock::boottime(), input);
         self.carry_out(outputs);
-        board::gate().awaits_rewind.store(self.node.awaits_rewind(), Ordering::SeqCst);
         if self.node.has_resigned() {
             self.network.close_all();
             self.end_sessions_of_hung_server();

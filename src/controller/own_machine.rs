@@ -3,18 +3,15 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use biha_core::bare_host;
+use biha_io::own_address;
 
 use crate::pg::settings;
 
-/// The loopback address to which this node is confined, if there is one. No other machine can be in a cluster with such a node, so its
-/// control channel need not be reachable from the network.
-pub fn only_loopback_address() -> Option<IpAddr> {
-    confining_address(&settings::get(c"biha.host")?, &settings::get(c"listen_addresses")?)
-}
-
-fn confining_address(host: &str, listen_addresses: &str) -> Option<IpAddr> {
-    let address: IpAddr = bare_host(host).parse().ok()?;
-    (address.is_loopback() && listen_addresses.trim().parse() == Ok(address)).then_some(address)
+/// The addresses of the control channel, which opens none besides those of the server; empty for all addresses.
+pub fn control_addresses() -> Vec<IpAddr> {
+    let exposed =
+        || own_address::exposed(&settings::get(c"listen_addresses")?, &settings::get(c"biha.host")?);
+    exposed().into_iter().flatten().collect()
 }
 
 /// Whether a member's host is this machine. If so, no firewall or proxy can refuse connections for a member that lives.
@@ -40,21 +37,6 @@ fn is_own_address(address: IpAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_a_node_with_a_single_loopback_address_is_confined() {
-        assert_eq!(confining_address("127.0.0.2", "127.0.0.2"), "127.0.0.2".parse().ok());
-        assert_eq!(confining_address("[::1]", "::1"), "::1".parse().ok());
-        for (host, listen_addresses) in [
-            // A forwarded port may lead to such a node.
-            ("127.0.0.1", "*"),
-            ("127.0.0.1", "127.0.0.1, 192.0.2.1"),
-            ("db1", "127.0.0.1"),
-            ("192.0.2.1", "192.0.2.1"),
-        ] {
-            assert_eq!(confining_address(host, listen_addresses), None, "{host}, {listen_addresses}");
-        }
-    }
 
     #[test]
     fn a_loopback_address_is_here_and_a_reserved_one_is_not() {

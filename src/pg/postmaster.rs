@@ -180,7 +180,7 @@ pub fn my_pid() -> i32 {
 /// The addresses at which this host reaches a server whose `listen_addresses` is `hosts`. Any thread may call this, and it may wait for
 /// a name server.
 pub fn own_addresses(hosts: &str, port: u16) -> Vec<SocketAddr> {
-    let hosts = hosts.split(',').flat_map(|host| match host.trim().trim_matches('"') {
+    let hosts = biha_io::own_address::items(hosts).flat_map(|host| match host {
         "*" => vec!["127.0.0.1", "::1"],
         "0.0.0.0" => vec!["127.0.0.1"],
         "::" => vec!["::1"],

@@ -103,7 +103,7 @@ impl NewNode<'_> {
             // life for a second one.
             incarnation: Incarnation::default(),
             tag: 0,
-            address: None,
+            addresses: Vec::new(),
             port,
             tls,
             resolver: Box::new(ThreadResolver::new(spawn)),

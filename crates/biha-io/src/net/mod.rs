@@ -55,8 +55,8 @@ pub struct NetworkConfig {
     pub incarnation: Incarnation,
     /// A random number for this incarnation.
     pub tag: u32,
-    /// The address to listen on; `None` for all addresses of the host.
-    pub address: Option<std::net::IpAddr>,
+    /// The addresses to listen on; empty for all addresses of the host.
+    pub addresses: Vec<std::net::IpAddr>,
     /// Port to listen on; 0 lets the system choose.
     pub port: u16,
     /// Certificates for TLS. With `None`, messages are neither encrypted nor authenticated.

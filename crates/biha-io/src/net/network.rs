@@ -32,7 +32,7 @@ pub struct ConnectionMark(usize);
 pub struct Network {
     pub(super) poll: Poll,
     pub(super) ready: Events,
-    pub(super) listener: Option<TcpListener>,
+    pub(super) listeners: Vec<TcpListener>,
     port: u16,
     pub(super) config: NetworkConfig,
     pub(super) links: BTreeMap<usize, Link>,
@@ -63,18 +63,23 @@ impl Network {
     pub fn bind(config: NetworkConfig) -> io::Result<Network> {
         check_certificate(&config, config.tls.as_ref())?;
         let poll = Poll::new()?;
-        let mut listener = TcpListener::from_std(match config.address {
-            Some(address) => listen_on(address, config.port)?,
-            None => listen(config.port)?,
-        });
-        let port = listener.local_addr()?.port();
-        poll.registry().register(&mut listener, Token(LISTENER), Interest::READABLE)?;
+        let sockets = match config.addresses.as_slice() {
+            [] => vec![listen(config.port)?],
+            addresses => {
+                addresses.iter().map(|address| listen_on(*address, config.port)).collect::<io::Result<_>>()?
+            }
+        };
+        let mut listeners: Vec<TcpListener> = sockets.into_iter().map(TcpListener::from_std).collect();
+        let port = listeners[0].local_addr()?.port();
+        for listener in &mut listeners {
+            poll.registry().register(listener, Token(LISTENER), Interest::READABLE)?;
+        }
         let waker = Arc::new(Waker::new(poll.registry(), Token(WAKER))?);
         let (answers, resolved) = mpsc::channel();
         Ok(Network {
             poll,
             ready: Events::with_capacity(256),
-            listener: Some(listener),
+            listeners,
             port,
             config,
             links: BTreeMap::new(),
@@ -255,7 +260,7 @@ impl Network {
     /// Sends what can be sent without waiting, then closes all connections and stops listening. It is called
     /// at the end of the process, and nothing happens on this network afterwards.
     pub fn close_all(&mut self) {
-        self.listener = None;
+        self.listeners.clear();
         self.accept_again = None;
         let tokens: Vec<usize> = self.links.keys().copied().collect();
         for token in &tokens {

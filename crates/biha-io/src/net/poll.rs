@@ -54,9 +54,14 @@ impl Network {
     }
 
     fn accept(&mut self) {
+        for index in 0..self.listeners.len() {
+            self.accept_from(index);
+        }
+    }
+
+    fn accept_from(&mut self, listener: usize) {
         for _ in 0..MAX_ACCEPTS {
-            let Some(listener) = &self.listener else { return };
-            match listener.accept() {
+            match self.listeners[listener].accept() {
                 Ok((socket, addr)) => {
                     // An IPv4 address is shown as such, and not as an IPv6 address that maps it.
                     self.on_accepted(socket, SocketAddr::new(addr.ip().to_canonical(), addr.port()));

@@ -65,7 +65,7 @@ pub fn config(node: u32, tls: Option<TlsConfig>) -> NetworkConfig {
         node: NodeId(node),
         incarnation: Incarnation(1),
         tag: 1,
-        address: None,
+        addresses: Vec::new(),
         port: 0,
         tls,
         resolver: resolver(),

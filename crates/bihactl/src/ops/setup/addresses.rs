@@ -47,8 +47,8 @@ pub fn keep(
 
 /// Debian gives a machine's own name a loopback address by default.
 fn is_local_only(addresses: &str) -> bool {
-    let mut names = addresses.split(',').map(|name| name.trim().trim_matches('"'));
-    names.all(|name| name != "*" && own_address::resolve(name).iter().all(IpAddr::is_loopback))
+    own_address::items(addresses)
+        .all(|name| name != "*" && own_address::resolve(name).iter().all(IpAddr::is_loopback))
 }
 
 #[cfg(test)]
