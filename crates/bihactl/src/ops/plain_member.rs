@@ -32,6 +32,7 @@ pub fn ask(client: &mut Client) -> Seen {
 
 /// The member that accepts writes without biha, if there is one.
 pub fn find<'a>(view: &'a ClusterView, login: &Login) -> Option<&'a NodeView> {
+    let login = login.accepting_plain_member();
     view.nodes.iter().find(|node| {
         let client = Dialer::default().connect(&login.at(&node.host, node.port), QUERY_TIMEOUT);
         client.is_ok_and(|mut client| matches!(ask(&mut client), Seen::Plain))

@@ -2,18 +2,22 @@
 
 use std::fmt;
 use std::future::{Future, poll_fn};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixStream;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time;
+use tokio_postgres::config::{ChannelBinding, Host, SslMode, SslNegotiation};
 use tokio_postgres::error::{DbError, Severity, SqlState};
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{AsyncMessage, Connection};
+use tokio_postgres::{AsyncMessage, Connection, NoTls};
 use tokio_postgres::{Row, SimpleQueryMessage};
 
+use super::scram_only::ScramOnly;
 use super::tls::Tls;
 use crate::{interrupt, report, ui};
 
@@ -132,16 +136,23 @@ impl Waiter {
         })
     }
 
-    /// Has the connection work for its client.
+    /// Has the connection work for its client. Returns that client, the server's major version, and whether the role is a superuser.
     fn keep<S, T>(
         &mut self,
         client: tokio_postgres::Client,
         mut connection: Connection<S, T>,
-    ) -> tokio_postgres::Client
+    ) -> (tokio_postgres::Client, u32, bool)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
+        let version = connection.parameter("server_version").unwrap_or_default();
+        let major = version
+            .split(|c: char| !c.is_ascii_digit())
+            .next()
+            .and_then(|digits| digits.parse().ok())
+            .unwrap_or(0);
+        let is_superuser = connection.parameter("is_superuser") == Some("on");
         if let Some(runtime) = &self.runtime {
             let notices = Arc::clone(&self.notices);
             // An error of the connection also fails the next request, and is reported there.
@@ -157,7 +168,7 @@ impl Waiter {
             });
             self.connection = Some(task);
         }
-        client
+        (client, major, is_superuser)
     }
 }
 
@@ -180,6 +191,8 @@ pub struct Client {
     client: Option<tokio_postgres::Client>,
     /// A cancel request is protected like the connection.
     tls: Tls,
+    /// The Unix socket, if the library has not opened it.
+    socket: Option<PathBuf>,
     /// It is dropped after `client`.
     waiter: Waiter,
     timeout: Duration,
@@ -198,17 +211,34 @@ impl Client {
         timeout: Duration,
     ) -> Result<Client, SqlError> {
         let mut waiter = Waiter::new().map_err(|_| SqlError::Silent(timeout))?;
-        let (client, connection) =
-            waiter.wait(timeout, config.ssl_mode(tls.negotiation).connect(tls.clone()))?;
-        let version = connection.parameter("server_version").unwrap_or_default();
-        let major = version
-            .split(|c: char| !c.is_ascii_digit())
-            .next()
-            .and_then(|digits| digits.parse().ok())
-            .unwrap_or(0);
-        let is_superuser = connection.parameter("is_superuser") == Some("on");
-        let client = Some(waiter.keep(client, connection));
-        let mut client = Client { client, tls, waiter, timeout, major, has_missed_answer: false };
+        let socket = unix_socket(&config).filter(|_| tls.requires_scram);
+        let open_socket = socket.as_ref().and_then(|path| {
+            waiter.wait(timeout, async { Ok(UnixStream::connect(path).await.ok()) }).ok().flatten()
+        });
+        let (client, major, is_superuser) = match open_socket {
+            Some(stream) => {
+                let login = config.connect_raw(ScramOnly::new(stream, true, None), NoTls);
+                let (client, connection) = waiter.wait(timeout, login)?;
+                waiter.keep(client, connection)
+            }
+            // For a socket that could not be opened, the library reports the cause.
+            None => {
+                if socket.is_some() {
+                    config.channel_binding(ChannelBinding::Require);
+                }
+                match tls.negotiation {
+                    // The library then hands its socket to `tls` without asking the server for TLS.
+                    SslMode::Disable if tls.requires_scram && socket.is_none() => {
+                        config.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct)
+                    }
+                    negotiation => config.ssl_mode(negotiation),
+                };
+                let (client, connection) = waiter.wait(timeout, config.connect(tls.clone()))?;
+                waiter.keep(client, connection)
+            }
+        };
+        let mut client =
+            Client { client: Some(client), tls, socket, waiter, timeout, major, has_missed_answer: false };
         let settings = client
             .session_settings()
             .filter(|(name, _)| is_superuser || *name != biha_core::PRIVILEGED_SETTING)
@@ -342,9 +372,24 @@ impl Client {
         self.waiter.connection = None;
         if let Some(runtime) = &self.waiter.runtime {
             let cancel = client.cancel_token();
-            let tls = self.tls.clone();
-            runtime.block_on(async { drop(time::timeout(CANCEL_TIMEOUT, cancel.cancel_query(tls)).await) });
+            let request = async {
+                match &self.socket {
+                    Some(path) => {
+                        cancel.cancel_query_raw(UnixStream::connect(path).await.ok()?, NoTls).await.ok()
+                    }
+                    None => cancel.cancel_query(self.tls.clone()).await.ok(),
+                }
+            };
+            runtime.block_on(async { drop(time::timeout(CANCEL_TIMEOUT, request).await) });
         }
+    }
+}
+
+/// The path of the Unix socket that the configuration names. The library applies no [`Tls`] to such a socket.
+fn unix_socket(config: &tokio_postgres::Config) -> Option<PathBuf> {
+    match (config.get_hosts(), config.get_ports()) {
+        ([Host::Unix(directory)], [port]) => Some(directory.join(format!(".s.PGSQL.{port}"))),
+        _ => None,
     }
 }
 

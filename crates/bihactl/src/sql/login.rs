@@ -13,7 +13,8 @@ use tokio_postgres::config::{ChannelBinding, SslMode};
 use tokio_postgres::error::DbError;
 use tokio_postgres::error::SqlState;
 
-use super::tls::{Tls, TlsOptions};
+use super::scram_only::NotScram;
+use super::tls::{self, Tls, TlsOptions};
 use super::{Client, Parameters, SqlError, Variables};
 use crate::files;
 
@@ -51,6 +52,9 @@ impl Refusal {
         let Some(db) = error.as_db_error() else {
             let cause = std::error::Error::source(error)?;
             return match cause.downcast_ref::<io::Error>() {
+                Some(error) if error.get_ref().is_some_and(|inner| inner.is::<NotScram>()) => {
+                    Some(Refusal::NotAllowed)
+                }
                 Some(_) => tls_error(cause).map(|_| Refusal::NotAllowed),
                 // The client library has no type for this, only its message.
                 None if cause.to_string() == "password missing" => Some(Refusal::NoPassword),
@@ -155,7 +159,7 @@ impl Login {
         Login { hosts, user, dbname, password: Some(password), ..Login::default() }
     }
 
-    /// This login with TLS wherever a server offers it. It also reaches a member that runs without biha, and therefore without TLS.
+    /// This login with TLS wherever a server offers it.
     pub fn preferring_tls(mut self) -> Login {
         self.options.tls = TlsOptions::preferred();
         self
@@ -165,6 +169,19 @@ impl Login {
     pub fn requiring_encryption(mut self) -> Login {
         self.options.tls = TlsOptions::verified_by_password();
         self
+    }
+
+    /// This login, if it is the members', for a server that may run without biha, and therefore without TLS.
+    pub fn accepting_plain_member(&self) -> Login {
+        match self.user == MEMBER_USER && self.options.tls == TlsOptions::verified_by_password() {
+            true => self.clone().preferring_tls(),
+            false => self.clone(),
+        }
+    }
+
+    /// The login of another role at the same servers. That role may be admitted without a password, and so without channel binding.
+    pub fn for_user(&self, user: String) -> Login {
+        Login { user, password: None, ..self.accepting_plain_member() }
     }
 
     /// Does it refuse a server that it cannot verify by channel binding?
@@ -232,8 +249,11 @@ impl Login {
                 }
                 .into()
             };
-            match Tls::attempts(&self.options.tls, host).map(|all| self.connect_to(host, *port, all, timeout))
-            {
+            let attempts = match self.user == MEMBER_USER {
+                true => Tls::attempts_of_member(&self.options.tls, host),
+                false => Tls::attempts(&self.options.tls, host),
+            };
+            match attempts.map(|all| self.connect_to(host, *port, all, timeout)) {
                 Ok(Ok(client)) => return Ok(client),
                 Ok(Err(errors)) if matches!(errors.last(), Some(SqlError::Interrupted)) => {
                     bail!("interrupted")
@@ -285,6 +305,10 @@ impl Login {
             let tries_next = match (&error, error.code()) {
                 (SqlError::Silent(_) | SqlError::Interrupted, _) => false,
                 (_, code) if tls.has_started() => code.is_none_or(|code| code.code().starts_with("28")),
+                // A member's first attempt is only for TLS, and the library has no type for a server that declines it.
+                (_, None) if tls.requires_scram && self.options.tls.mode == tls::SslMode::Prefer => {
+                    tls.negotiation == SslMode::Require && Refusal::of(&error).is_some()
+                }
                 (_, code) => {
                     tls.negotiation == SslMode::Disable
                         && code == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
@@ -315,7 +339,9 @@ impl Login {
         {
             config.hostaddr(*address);
         }
-        if self.options.tls.requires_channel_binding {
+        // A Unix socket has no TLS. For the members' role its owner is known from postmaster.pid.
+        let is_members_socket = self.user == MEMBER_USER && host.starts_with('/');
+        if self.options.tls.requires_channel_binding && !is_members_socket {
             config.channel_binding(ChannelBinding::Require);
         }
         let password = self.accepted_password(host, port).or_else(|| self.password.clone());
@@ -328,7 +354,7 @@ impl Login {
     /// A running member notes which password each server accepts. Otherwise only `pgpass` may be current.
     fn accepted_password(&self, host: &str, port: u16) -> Option<String> {
         let pgdata = self.options.member_directory.as_ref().filter(|_| self.user == MEMBER_USER)?;
-        let read = |name: &str| files::read_text(&pgdata.join(name)).ok().flatten();
+        let read = |name: &str| files::read_text(&paths::find_secret(pgdata, name)).ok().flatten();
         let is_running = matches!(crate::datadir::running(pgdata), Ok(Some(_)));
         match is_running.then(|| read(paths::LOGINS)).flatten() {
             Some(logins) => passfile::member_password_at(&logins, host, port),

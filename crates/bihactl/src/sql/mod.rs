@@ -16,6 +16,7 @@ pub mod parameters;
 pub mod responsive;
 mod rotation;
 mod schedule;
+mod scram_only;
 mod server_files;
 mod tls;
 pub mod verification;
@@ -41,7 +42,7 @@ pub use objects::*;
 pub use optional::Answer;
 pub use rotation::read_rotation;
 pub use schedule::Scheduled;
-pub use server_files::ServerFiles;
+pub use server_files::{RuleLine, ServerFiles};
 pub use tls::supports_channel_binding;
 
 /// A server's error with its detail and hint, as psql shows it.

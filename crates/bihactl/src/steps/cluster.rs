@@ -235,7 +235,9 @@ impl Work {
         command
             .args(args)
             .args(["--label", biha_health::upgrade_tasks::COPY_LABEL])
-            .env("PGPASSWORD", &self.secrets.password);
+            .env("PGPASSWORD", &self.secrets.password)
+            // The libpq of version 15 ignores this variable, and would refuse the connection option.
+            .env("PGREQUIREAUTH", "!password,!md5");
         self.fill_directory(&mut command, Show::All)
     }
 

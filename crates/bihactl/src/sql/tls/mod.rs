@@ -9,20 +9,20 @@ use std::net::Ipv4Addr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
-use std::task::{Context, Poll};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context, Result};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::config::SslMode as Negotiation;
-use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream};
+use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_rustls::TlsConnector;
 
 pub use self::options::{SslMode, TlsOptions};
 pub use self::verify::supports_channel_binding;
 use self::verify::{Verifier, end_point_hash};
+use super::scram_only::ScramOnly;
 use crate::ui;
 use crate::unverified_tls::AnyCertificate;
 
@@ -34,6 +34,8 @@ pub struct Tls {
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
     binds_channel: bool,
+    /// See [`ScramOnly`].
+    pub requires_scram: bool,
     /// Set when the server has agreed to use TLS.
     started: Arc<AtomicBool>,
 }
@@ -60,6 +62,19 @@ impl Tls {
             _ => [encrypted(Negotiation::Prefer, identity), Tls::plain(host)],
         };
         attempts.into_iter().chain(anonymous).collect()
+    }
+
+    /// The same for the members' role, whose password is proven only by SCRAM, and with channel binding if the server can.
+    pub fn attempts_of_member(options: &TlsOptions, host: &str) -> Result<Vec<Tls>> {
+        let mut attempts = Tls::attempts(options, host)?;
+        for attempt in &mut attempts {
+            (attempt.requires_scram, attempt.binds_channel) = (true, true);
+            // The library would continue on its own stream if the server declined. The next attempt is without TLS.
+            if attempt.negotiation == Negotiation::Prefer {
+                attempt.negotiation = Negotiation::Require;
+            }
+        }
+        Ok(attempts)
     }
 
     /// An attempt without TLS.
@@ -101,6 +116,7 @@ impl Tls {
             config: Arc::new(config),
             name: name.unwrap_or(ServerName::IpAddress(Ipv4Addr::LOCALHOST.into())),
             binds_channel: options.requires_channel_binding,
+            requires_scram: false,
             started: Arc::default(),
         })
     }
@@ -111,8 +127,8 @@ impl Tls {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> MakeTlsConnect<S> for Tls {
-    type Stream = Encrypted<S>;
+impl<S: Transport> MakeTlsConnect<S> for Tls {
+    type Stream = Protected;
     type TlsConnect = Tls;
     type Error = io::Error;
 
@@ -121,55 +137,32 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> MakeTlsConnect<S> for T
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> TlsConnect<S> for Tls {
-    type Stream = Encrypted<S>;
+impl<S: Transport> TlsConnect<S> for Tls {
+    type Stream = Protected;
     type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = io::Result<Encrypted<S>>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = io::Result<Protected>> + Send>>;
 
+    /// Without TLS this only applies [`ScramOnly`], because the library gives no other access to its sockets.
     fn connect(self, stream: S) -> Self::Future {
-        self.started.store(true, Ordering::Relaxed);
+        let is_plain = self.negotiation == Negotiation::Disable;
+        self.started.store(!is_plain, Ordering::Relaxed);
         Box::pin(async move {
-            let stream = TlsConnector::from(self.config).connect(self.name, stream).await?;
-            let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            let end_point = certificate.filter(|_| self.binds_channel).and_then(end_point_hash);
-            Ok(Encrypted { stream, end_point })
+            let (stream, end_point): (Box<dyn Transport>, _) = if is_plain {
+                (Box::new(stream), None)
+            } else {
+                let stream = TlsConnector::from(self.config).connect(self.name, stream).await?;
+                let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+                let end_point = certificate.filter(|_| self.binds_channel).and_then(end_point_hash);
+                (Box::new(stream), end_point)
+            };
+            Ok(ScramOnly::new(stream, self.requires_scram, end_point))
         })
     }
 }
 
-/// An encrypted connection.
-pub struct Encrypted<S> {
-    stream: tokio_rustls::client::TlsStream<S>,
-    /// The hash of the server's certificate, if the authentication is bound to it.
-    end_point: Option<Vec<u8>>,
-}
+/// A socket, with or without TLS.
+pub trait Transport: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 
-impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream for Encrypted<S> {
-    fn channel_binding(&self) -> ChannelBinding {
-        self.end_point.clone().map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
-    }
-}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Transport for S {}
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Encrypted<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
-    }
-}
-
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Encrypted<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
-    }
-}
+type Protected = ScramOnly<Box<dyn Transport>>;

@@ -32,7 +32,7 @@ pub fn open(
         ensure!(row.get::<_, bool>(0), "\"{}\" is not a superuser", row.get::<_, &str>(1));
         Ok((session, login))
     };
-    let as_user = |user| attempt(Login { user, password: None, ..login.clone() });
+    let as_user = |user| attempt(login.for_user(user));
     let opened = match env::var("PGUSER").ok().filter(|user| !user.is_empty() && *user != os_user()) {
         _ if args.username.is_some() || login.user != MEMBER_USER => attempt(login.clone()),
         Some(user) => as_user(user).or_else(|first| as_user(os_user()).map_err(|_| first)),
