@@ -14,7 +14,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use super::kept_histories::KeptHistories;
 use crate::board::{self, health::Reporter};
-use crate::files::{self, paths, state_files};
+use crate::files::{self, paths, secrets, state_files};
 use crate::settings::log_level::AGENT;
 
 /// How often the files are checked that can be restored only if their content was read before their removal.
@@ -58,6 +58,7 @@ impl FileUpkeep {
 
     fn restore_files(&mut self) {
         self.checked_at = Some(Instant::now());
+        log_failure(secrets::move_out_of_backups());
         log_failure(self.restore_passfile());
         log_failure(self.histories.restore());
     }

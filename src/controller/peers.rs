@@ -1,5 +1,7 @@
 //! The control channel: which nodes this node connects with, and what the core is told of them.
 
+use std::path::Path;
+
 use biha_core::{Diagnostic, Disconnect, Input, Message, NodeId, OwnAddress, wire};
 use biha_io::{ConnState, NetEvent, TlsConfig};
 
@@ -8,6 +10,7 @@ use super::outputs::log_message;
 use super::own_machine;
 use crate::board::counts;
 use crate::files::certificates::CertificateFiles;
+use crate::files::paths;
 use crate::pg::{clock, settings};
 use crate::settings::cluster::wanted_by_this_node;
 use crate::settings::guc;
@@ -92,7 +95,13 @@ pub(super) fn tls() -> Result<Option<TlsConfig>, Diagnostic> {
     if !guc::USE_SSL.get() {
         return Ok(None);
     }
-    let tls = CertificateFiles::configured().load()?;
+    let tls = CertificateFiles::configured().load().map_err(|error| match Path::new(paths::KEY).exists() {
+        true => error,
+        false => error.hint(
+            "A base backup has no private key, and cannot run as a member. Turn it into a new cluster with \"bihactl clone\", or into a \
+             plain server with \"bihactl remove --force\".",
+        ),
+    })?;
     counts::note_certificate(tls.ends().unwrap_or(0));
     Ok(Some(tls))
 }

@@ -27,7 +27,10 @@ impl CertificateFiles {
         CertificateFiles {
             authority: path(&guc::SSL_CA),
             certificate: path(&guc::SSL_CERTIFICATE),
-            key: path(&guc::SSL_PRIVATE_KEY),
+            // The setting may still have its default value of version 0.7.0.
+            key: Some(path(&guc::SSL_PRIVATE_KEY))
+                .filter(|key: &PathBuf| *key != paths::former_place(paths::KEY))
+                .unwrap_or_else(|| paths::KEY.into()),
         }
     }
 
@@ -40,7 +43,10 @@ impl CertificateFiles {
 
     /// At a start there is no other certificate to keep, and the clock may not be set yet, so this ignores the validity period.
     pub fn load(&self) -> Result<TlsConfig, Diagnostic> {
-        let load = || TlsConfig::load(&self.authority, &self.certificate, &self.key);
+        // A trial start of this release moves no file, and the running server may be of version 0.7.0.
+        let key =
+            if self.are_default() { paths::find_secret(Path::new(""), paths::KEY) } else { self.key.clone() };
+        let load = || TlsConfig::load(&self.authority, &self.certificate, &key);
         let staged = Path::new(paths::DIR).join(STAGED_FILE);
         // While a rotation replaces them, the certificate and the key do not match. Both are in the staged file until they do.
         let loaded = match load() {

@@ -1,17 +1,42 @@
 //! The files that [`biha_io::secrets`] writes, as the other processes use them.
 
-use std::fs;
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use biha_io::secrets::{LOGIN_FILE, finish_install};
 use biha_io::{durable_write, passfile};
-use pgrx::log;
+use pgrx::{log, warning};
 
-use crate::files::paths;
+use crate::files::{move_over, paths, sync_parent};
+
+/// Moves the secrets that lie where base backups would copy them. Version 0.7.0 keeps them there, and an operator may still write
+/// the password there.
+pub fn move_out_of_backups() -> io::Result<()> {
+    for secret in paths::ALL_SECRETS {
+        let former = paths::former_place(secret);
+        if former.try_exists()? {
+            DirBuilder::new().recursive(true).mode(0o700).create(paths::SECRET_FILES)?;
+            // The directories must be durable before the file leaves its place.
+            [paths::SECRETS_PARENT, paths::SECRET_FILES]
+                .map(Path::new)
+                .into_iter()
+                .try_for_each(sync_parent)?;
+            move_over(&former, Path::new(secret))?;
+            sync_parent(Path::new(secret))?;
+            sync_parent(&former)?;
+        }
+    }
+    Ok(())
+}
 
 /// Completes what a crash has interrupted, and creates the password file for logins, so that connection strings name it from the
-/// beginning. To be called in `_PG_init` of a member.
+/// beginning. To be called in `_PG_init` of a member, once no other server can run in the data directory.
 pub fn prepare() {
+    if let Err(error) = move_out_of_backups() {
+        warning!("could not move the secrets into \"{}\": {error}", paths::SECRET_FILES);
+    }
     let logins = Path::new(paths::DIR).join(LOGIN_FILE);
     let created = match fs::read(paths::PASSFILE) {
         Ok(content) if !logins.exists() => durable_write(&logins, &content),

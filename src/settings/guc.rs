@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use biha_core::{Millis, NodeId};
 use biha_io::secret_text::SecretText;
+use biha_pgdata::paths;
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum, pg_sys};
 
 use crate::board;
@@ -76,7 +77,7 @@ pub static SSL_CERTIFICATE: GucSetting<Option<CString>> =
     GucSetting::<Option<CString>>::new(Some(c"pg_biha/node.crt"));
 /// `biha.ssl_private_key`: private key of this node.
 pub static SSL_PRIVATE_KEY: GucSetting<Option<CString>> =
-    GucSetting::<Option<CString>>::new(Some(c"pg_biha/node.key"));
+    GucSetting::<Option<CString>>::new(Some(paths::TLS_FILES[1]));
 /// `biha.ssl_ca`: certificate authority of the cluster.
 pub static SSL_CA: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c"pg_biha/ca.crt"));
 /// `biha.trust_refused`: whether a refused connection, after the former one was closed, proves that the leader has

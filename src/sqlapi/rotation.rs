@@ -101,7 +101,7 @@ fn refuse(refusal: Refusal) -> ! {
         Refusal::NoTls => (
             "cannot rotate secrets while biha.use_ssl is off".to_owned(),
             "The new secrets would travel unencrypted.",
-            "Turn biha.use_ssl on, or change the password in pg_biha/pgpass on every node.".to_owned(),
+            "Turn biha.use_ssl on, or change the password in pg_biha/secrets/pgsql_tmp/pgpass on every node.".to_owned(),
         ),
         Refusal::Unfinished(secret) => (
             format!("the rotation of {} is not finished", secret.noun()),

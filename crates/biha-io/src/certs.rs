@@ -49,6 +49,9 @@ pub fn authority(cluster: ClusterId) -> Result<Certificate, rcgen::Error> {
     Ok(Certificate { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
+/// The number in the certificate of a server that is no member. Such a certificate opens no connection to a member.
+pub const NO_MEMBER: NodeId = NodeId(0);
+
 /// Makes a node's certificate, signed by the cluster's authority.
 pub fn node(authority: &Certificate, cluster: ClusterId, node: NodeId) -> Result<Certificate, rcgen::Error> {
     let issuer = Issuer::from_ca_cert_pem(&authority.certificate, KeyPair::from_pem(&authority.key)?)?;
@@ -58,8 +61,10 @@ pub fn node(authority: &Certificate, cluster: ClusterId, node: NodeId) -> Result
     params.subject_alt_names = vec![rcgen::SanType::DnsName(name.try_into()?)];
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages =
-        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    if node != NO_MEMBER {
+        params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+    }
     let certificate = params.signed_by(&key, &issuer)?;
     Ok(Certificate { certificate: certificate.pem(), key: key.serialize_pem() })
 }

@@ -1,6 +1,8 @@
 //! The names of biha's files in the data directory. They are relative to it, because it is the working directory of all
 //! of the server's processes. Each of biha's files needs a row in the table of [`Procedure`](crate::Procedure).
 
+use std::path::{Path, PathBuf};
+
 /// biha's own directory.
 pub const DIR: &str = "pg_biha";
 /// The node's durable state: its term, its vote, and what else must survive a restart.
@@ -85,9 +87,11 @@ pub const LAST_VERIFICATION: &str = "pg_biha/last_verification.json";
 /// The cluster's certificate authority.
 pub const CA: &str = "pg_biha/ca.crt";
 /// This node's certificate and its key, from `bihactl`. A server whose `ssl` is off offers TLS with them.
-pub const TLS_FILES: [&std::ffi::CStr; 2] = [c"pg_biha/node.crt", c"pg_biha/node.key"];
+pub const TLS_FILES: [&std::ffi::CStr; 2] = [c"pg_biha/node.crt", c"pg_biha/secrets/pgsql_tmp/node.key"];
+/// The [`former_place`] of that key.
+pub const FORMER_KEY: &std::ffi::CStr = c"pg_biha/node.key";
 /// The password file of biha_replication_user, in libpq's format. An operator may edit it.
-pub const PASSFILE: &str = "pg_biha/pgpass";
+pub const PASSFILE: &str = "pg_biha/secrets/pgsql_tmp/pgpass";
 /// Exists while this node leads, and until it follows another leader.
 pub const HAS_LED: &str = "pg_biha/has_led";
 /// The replication slots that this node keeps as copies of the leader's, or would keep if another node led.
@@ -138,18 +142,24 @@ pub const SERVER_LOCK: &str = "pg_biha/server.lock";
 pub const PID_FILE_RESTORED: &str = "pg_biha/postmaster.pid.restored";
 /// The sets of data that repairs have replaced.
 pub const REPLACED: &str = "pg_biha/pgsql_tmp";
+/// The directory that contains only [`SECRET_FILES`].
+pub const SECRETS_PARENT: &str = "pg_biha/secrets";
+/// The directory of [`ALL_SECRETS`]. PostgreSQL's backup programs skip a directory of this name, and some skip no other.
+pub const SECRET_FILES: &str = "pg_biha/secrets/pgsql_tmp";
+/// The files with which one can log in to the cluster or join it.
+pub const ALL_SECRETS: [&str; 6] = [PASSFILE, LOGINS, CA_KEY, KEY, STAGED_CERTIFICATE, SECRETS];
 /// The key of [`CA`].
-pub const CA_KEY: &str = "pg_biha/ca.key";
+pub const CA_KEY: &str = "pg_biha/secrets/pgsql_tmp/ca.key";
 /// This node's certificate.
 pub const CERTIFICATE: &str = "pg_biha/node.crt";
 /// The key of [`CERTIFICATE`].
-pub const KEY: &str = "pg_biha/node.key";
+pub const KEY: &str = "pg_biha/secrets/pgsql_tmp/node.key";
 /// A new certificate and its key, until both are in their own files.
-pub const STAGED_CERTIFICATE: &str = "pg_biha/node.staged";
+pub const STAGED_CERTIFICATE: &str = "pg_biha/secrets/pgsql_tmp/node.staged";
 /// The password that each member's server accepts.
-pub const LOGINS: &str = "pg_biha/pgpass.members";
+pub const LOGINS: &str = "pg_biha/secrets/pgsql_tmp/pgpass.members";
 /// The state of the members' agreement on their secrets.
-pub const SECRETS: &str = "pg_biha/biha.secrets";
+pub const SECRETS: &str = "pg_biha/secrets/pgsql_tmp/biha.secrets";
 /// A copy of the members' lines of pg_hba.conf, for the operator.
 pub const HBA_LINES: &str = "pg_hba.biha.conf";
 /// The system identifier, and the number of the segment at which the next check of the archive begins.
@@ -196,11 +206,24 @@ pub const CONVERSION_MARK: &str = "from-patroni.unfinished";
 pub const DATABASE_COPIES: &str = "biha_database_copies.json";
 /// Exists while bihactl recovers the set of a rewind in this directory.
 pub const REWIND_SET_SIGNAL: &str = "biha_rewind_set.signal";
+/// The shutdown after which the content of the unlogged relations is kept. Base backups skip it, as they skip that content.
+pub const UNLOGGED: &str = "global/pgsql_tmp.unlogged";
 /// Where the files of a server that left biha are kept. A number is appended if the name is taken.
 pub const REMOVED_NODE: &str = "pg_biha.removed";
 
 /// The suffix with which a record is set aside if its content cannot be read.
 pub const KEPT_SUFFIX: &str = ".unreadable";
+
+/// Where one of [`ALL_SECRETS`] was until version 0.7.0, relative to the data directory.
+pub fn former_place(secret: &str) -> PathBuf {
+    Path::new(DIR).join(Path::new(secret).file_name().unwrap_or_default())
+}
+
+/// One of [`ALL_SECRETS`] in this data directory, whose server may not have moved the file from its [`former_place`] yet.
+pub fn find_secret(data: &Path, secret: &str) -> PathBuf {
+    let former = data.join(former_place(secret));
+    if former.exists() { former } else { data.join(secret) }
+}
 
 /// The name of an entry of [`DIR`] within that directory.
 ///

@@ -102,7 +102,7 @@ pub fn login(args: &Connect) -> Result<Login> {
 fn from_data_directory(args: &Connect, login: &mut Login) -> Result<()> {
     let Some(pgdata) = &args.pgdata else { return Ok(()) };
     if args.username.is_none() {
-        let passfile = files::read_text(&pgdata.join(paths::PASSFILE))?;
+        let passfile = files::read_text(&paths::find_secret(pgdata, paths::PASSFILE))?;
         let password = passfile.and_then(|text| biha_io::passfile::member_password(&text));
         if let Some(password) = password {
             login.user = MEMBER_USER.to_owned();

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 
+use anyhow::{Context, Result};
 use biha_core::{ClusterConfig, NodeId, image};
 use biha_pgdata::paths;
 
@@ -15,8 +16,8 @@ pub struct NodeFiles {
     pub id: NodeId,
     /// The cluster's configuration, as it was when the server last ran.
     pub config: ClusterConfig,
-    /// The members' password.
-    pub password: String,
+    /// The members' password. A base backup has none.
+    password: Option<String>,
 }
 
 impl NodeFiles {
@@ -24,9 +25,16 @@ impl NodeFiles {
     pub fn read(pgdata: &Path) -> Option<NodeFiles> {
         let config = image::decode_config(&fs::read(pgdata.join(paths::CONF)).ok()?).ok()?;
         let conf = BihaConf::parse(&files::read_text(&pgdata.join(BIHA_CONF_FILE)).ok()??);
-        let passfile = files::read_text(&pgdata.join(paths::PASSFILE)).ok()??;
-        let password = biha_io::passfile::member_password(&passfile)?;
+        let passfile = files::read_text(&paths::find_secret(pgdata, paths::PASSFILE)).ok()?;
+        let password = passfile.and_then(|text| biha_io::passfile::member_password(&text));
         Some(NodeFiles { id: NodeId(conf.get("biha.id")?.parse().ok()?), config, password })
+    }
+
+    /// The members' password.
+    pub fn password(&self) -> Result<String> {
+        self.password
+            .clone()
+            .with_context(|| format!("the members' password is missing in \"{}\"", paths::PASSFILE))
     }
 
     /// The host by which the other members reach this node.
@@ -43,11 +51,15 @@ impl NodeFiles {
 
     /// The members' login at these servers.
     pub fn login(&self, hosts: Vec<(String, u16)>) -> Login {
-        self.protect(Login::of_member(hosts, self.password.clone()))
+        self.protect(Login { password: self.password.clone(), ..Login::of_member(hosts, String::new()) })
     }
 
-    /// Lets a login use TLS if the cluster does. It must not insist on TLS, or it would miss a member that accepts writes without biha.
+    /// Protects a login as the members protect theirs.
     pub fn protect(&self, login: Login) -> Login {
-        if self.config.settings.encryption.is_offered() { login.preferring_tls() } else { login }
+        match self.config.settings.encryption {
+            encryption if encryption.is_required() => login.requiring_encryption(),
+            encryption if encryption.is_offered() => login.preferring_tls(),
+            _ => login,
+        }
     }
 }

@@ -17,7 +17,8 @@ const SALT: &[u8; 16] = b"biha test salt 1";
 
 /// Replaces the verifier on the leader.
 pub fn install(leader: &Node) -> Result<()> {
-    let file = fs::read_to_string(leader.data.join("pg_biha/pgpass"))?;
+    let file =
+        fs::read_to_string(biha_pgdata::paths::find_secret(&leader.data, biha_pgdata::paths::PASSFILE))?;
     let entry = file.lines().find_map(|line| line.split_once(":biha_replication_user:"));
     let (_, password) = entry.context("the password file has no entry for the members")?;
     leader.query(&format!("ALTER ROLE biha_replication_user PASSWORD '{}'", verifier(password))).map(drop)

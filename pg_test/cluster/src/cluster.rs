@@ -479,10 +479,11 @@ impl Cluster {
         release::install_current(&self.own_postgresql(id))
     }
 
-    /// Puts the older release back on a node that is stopped.
+    /// Puts the older release back on a node that is stopped, and its secrets where that release expects them.
     pub fn install_older_release(&self, id: u32) -> Result<()> {
         let release = self.builder.release.as_ref().context("the cluster has no older release")?;
         ensure!(self.node(id).postmaster().is_none(), "node {id} runs");
+        self.node(id).use_former_place_of_secrets()?;
         release.install(&self.own_postgresql(id))
     }
 

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use biha_pgdata::paths;
 use rustix::process::Signal;
 
 use crate::client::{self, Address, Rows, Session};
@@ -361,6 +362,14 @@ impl Node {
             process::signal(sender.pid, Signal::STOP)?;
         }
         Ok(senders.iter().map(|sender| sender.pid).collect())
+    }
+
+    /// Moves the secrets to where releases before 0.8.0 keep them.
+    pub fn use_former_place_of_secrets(&self) -> Result<()> {
+        for secret in paths::ALL_SECRETS.into_iter().filter(|secret| self.data.join(secret).exists()) {
+            std::fs::rename(self.data.join(secret), self.data.join(paths::former_place(secret)))?;
+        }
+        Ok(())
     }
 
     /// Makes replication asynchronous, unless it is.

@@ -166,7 +166,9 @@ impl Keeper {
             let (is_first, password) = (known.is_none(), Some(Password::after(known, edited, term)));
             self.store(now, State { password, ..self.state.clone() })?;
             if !is_first {
-                effects.events.push("the members' password was changed in pg_biha/pgpass".to_owned());
+                effects
+                    .events
+                    .push(format!("the members' password was changed in {}", biha_pgdata::paths::PASSFILE));
             }
         }
         let is_granted = |request: &Request| {

@@ -4,6 +4,7 @@
 use std::fs;
 
 use biha_core::{ClusterId, Envelope, Incarnation, Message, Millis, NodeId, Term, wire};
+use biha_pgdata::paths;
 use tempfile::TempDir;
 
 use super::*;
@@ -30,7 +31,7 @@ impl Member {
     }
 
     fn password(&self) -> String {
-        passfile::member_password(&self.read("pgpass")).unwrap()
+        passfile::member_password(&self.read("secrets/pgsql_tmp/pgpass")).unwrap()
     }
 
     fn progress(&self) -> Option<&Progress> {
@@ -52,6 +53,7 @@ impl Cluster {
         let authority = certs::authority(CLUSTER).unwrap();
         let member = |id| {
             let (id, directory) = (NodeId(id), tempfile::tempdir().unwrap());
+            fs::create_dir_all(directory.path().join(paths::name(paths::SECRET_FILES))).unwrap();
             let peer = Peer { host: "db".to_owned(), port: 0, presence: Presence::Online, report: None };
             let others = (1..=3).filter(|other| *other != id.0);
             let peers =
@@ -65,10 +67,10 @@ impl Cluster {
             };
             let own = certs::node(&authority, CLUSTER, id).unwrap();
             member.write("ca.crt", &authority.certificate);
-            member.write("ca.key", &authority.key);
+            member.write("secrets/pgsql_tmp/ca.key", &authority.key);
             member.write("node.crt", &own.certificate);
-            member.write("node.key", &own.key);
-            member.write("pgpass", &passfile::for_member(FIRST));
+            member.write("secrets/pgsql_tmp/node.key", &own.key);
+            member.write("secrets/pgsql_tmp/pgpass", &passfile::for_member(FIRST));
             member
         };
         let members = (1..=3).map(member).collect();
@@ -229,7 +231,10 @@ fn a_member_that_is_removed_during_a_rotation_keeps_no_valid_secret() {
     cluster.settle(&[0, 1]);
     let (leader, removed) = (&cluster.members[0], &cluster.members[2]);
     assert_eq!(leader.progress().unwrap().stage, Stage::Finished);
-    assert!(leader.password() != removed.password() && leader.read("ca.key") != removed.read("ca.key"));
+    assert!(
+        leader.password() != removed.password()
+            && leader.read("secrets/pgsql_tmp/ca.key") != removed.read("secrets/pgsql_tmp/ca.key")
+    );
 }
 
 #[test]
@@ -267,7 +272,7 @@ fn a_forced_quorum_keeps_the_authority_until_an_operator_confirms() {
 fn a_password_file_without_a_password_is_reported_and_ignored() {
     let mut cluster = Cluster::new();
     let member = &mut cluster.members[0];
-    member.write("pgpass", "bare\n");
+    member.write("secrets/pgsql_tmp/pgpass", "bare\n");
     let output = member.keeper.step(cluster.now, &member.input).0;
     assert!(output.overview.error.is_some() && output.login.unwrap().wanted == FIRST);
 }
@@ -275,7 +280,7 @@ fn a_password_file_without_a_password_is_reported_and_ignored() {
 #[test]
 fn an_edit_waits_for_a_leader_and_is_not_undone_by_a_node_that_was_away() {
     let mut cluster = Cluster::new();
-    cluster.members[1].write("pgpass", &passfile::for_member("a:b"));
+    cluster.members[1].write("secrets/pgsql_tmp/pgpass", &passfile::for_member("a:b"));
     cluster.settle(&[0, 1, 2]);
     assert_eq!((cluster.catalog.as_str(), cluster.members[1].password().as_str()), (FIRST, "a:b"));
     assert_eq!(cluster.members[1].read(LOGIN_FILE), passfile::for_member(FIRST));
@@ -307,13 +312,15 @@ fn a_crash_between_the_key_and_the_certificate_is_repaired() {
     let (member, directory) = (&cluster.members[0], cluster.members[0].directory.path());
     let new = certs::node(&signing_authority(directory).unwrap(), CLUSTER, member.id).unwrap();
     member.write(STAGED_FILE, &format!("{}{}", new.certificate, new.key));
-    member.write("node.key", &new.key);
+    member.write("secrets/pgsql_tmp/node.key", &new.key);
     let load = |certificate, key| {
         TlsConfig::load(&directory.join("ca.crt"), &directory.join(certificate), &directory.join(key))
     };
-    assert!(load("node.crt", "node.key").is_err() && load(STAGED_FILE, STAGED_FILE).is_ok());
+    assert!(
+        load("node.crt", "secrets/pgsql_tmp/node.key").is_err() && load(STAGED_FILE, STAGED_FILE).is_ok()
+    );
     finish_install(directory).unwrap();
-    assert!(load("node.crt", "node.key").is_ok() && !directory.join(STAGED_FILE).exists());
+    assert!(load("node.crt", "secrets/pgsql_tmp/node.key").is_ok() && !directory.join(STAGED_FILE).exists());
 }
 
 #[test]
@@ -335,7 +342,7 @@ fn a_leader_that_cannot_store_a_password_recognizes_and_keeps_it() {
     cluster.settle(&[0, 1]);
     cluster.deliver(1, 2);
     let (new, now, member) = (cluster.catalog.clone(), cluster.now, &mut cluster.members[2]);
-    fs::create_dir(member.directory.path().join("pgpass.tmp")).unwrap();
+    fs::create_dir(member.directory.path().join("secrets/pgsql_tmp/pgpass.tmp")).unwrap();
     member.input.leads = Some(Term(2));
     let login = member.keeper.step(now, &member.input).0.login.unwrap();
     assert!(new != FIRST && login.candidates.contains(&new) && !login.is_settled);

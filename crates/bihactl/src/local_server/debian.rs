@@ -107,7 +107,8 @@ pub fn variables_name_server() -> bool {
 pub fn member_here() -> Option<&'static str> {
     static NAMED: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("PGDATA").ok());
     let told = variables_name_server() || std::env::var_os("PGUSER").is_some();
-    let is_member = |pgdata: &&str| fs::File::open(Path::new(pgdata).join(paths::PASSFILE)).is_ok();
+    let is_member =
+        |pgdata: &&str| fs::File::open(paths::find_secret(Path::new(pgdata), paths::PASSFILE)).is_ok();
     [NAMED.as_deref(), usual_pgdata()].into_iter().flatten().find(is_member).filter(|_| !told)
 }
 

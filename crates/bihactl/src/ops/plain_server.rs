@@ -4,6 +4,9 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use biha_core::image;
+use biha_io::certs::{self, Certificate};
+use biha_io::unlogged::UnloggedFiles;
 use biha_pgdata::paths;
 
 use crate::conf::{BIHA_CONF_FILE, CLUSTER_CONF_FILE, hba_rules, is_true, replace_setting};
@@ -15,18 +18,16 @@ use crate::{files, steps, ui};
 /// biha overrides this setting, so the files may still have a value from before the conversion.
 pub const STANDBY_NAMES: &str = "synchronous_standby_names";
 
-/// Each setting, biha's file, and the copy. The copies lie outside of pg_biha, which a removal and a restore take away.
-const CERTIFICATE: [(&str, &str, &str); 2] = [
-    ("ssl_cert_file", paths::CERTIFICATE, "server.biha.crt"),
-    ("ssl_key_file", paths::KEY, "server.biha.key"),
-];
+/// Each setting and its file. The files lie outside of pg_biha, which a removal and a restore take away.
+const CERTIFICATE: [(&str, &str); 2] =
+    [("ssl_cert_file", "server.biha.crt"), ("ssl_key_file", "server.biha.key")];
 
 /// What becomes of the TLS that a member offers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Tls {
     /// It does not depend on biha.
     Unchanged,
-    /// The server continues with a copy of biha's certificate.
+    /// The server continues with a certificate of its own.
     Kept,
     /// It ends, for this reason.
     Lost(String),
@@ -50,16 +51,15 @@ impl Tls {
             return Tls::Lost(format!("\"{}\" sets {}", line.file.display(), line.name));
         }
         // A member starts although it cannot load the certificate, whereas plain PostgreSQL does not.
-        let files = CERTIFICATE
-            .map(|(name, original, _)| format!("{name}={}", server.pgdata.join(original).display()));
-        let trial = [&["ssl=on".to_owned(), "shared_preload_libraries=".to_owned()], &files[..]].concat();
-        steps::start_errors_with(server, &trial).map_or(Tls::Kept, Tls::Lost)
+        match try_certificate(server) {
+            Ok(errors) => errors.map_or(Tls::Kept, Tls::Lost),
+            Err(error) => Tls::Lost(format!("{error:#}")),
+        }
     }
 
     /// The settings that the server needs.
     pub fn settings(&self) -> Vec<(&'static str, &'static str)> {
-        let files = CERTIFICATE.map(|(name, _, copy)| (name, copy));
-        [("ssl", "on")].into_iter().chain(files).filter(|_| *self == Tls::Kept).collect()
+        [("ssl", "on")].into_iter().chain(CERTIFICATE).filter(|_| *self == Tls::Kept).collect()
     }
 
     /// Tells the operator, before anything is changed.
@@ -67,8 +67,8 @@ impl Tls {
         match self {
             Tls::Unchanged => {}
             Tls::Kept => ui::say(&format!(
-                "the server keeps offering TLS, with a copy of biha's certificate in \"{}\"",
-                CERTIFICATE[0].2
+                "the server keeps offering TLS, with a new certificate in \"{}\"",
+                CERTIFICATE[0].1
             )),
             Tls::Lost(reason) => {
                 let rules: String = tls_rules(server)
@@ -83,22 +83,47 @@ impl Tls {
         }
     }
 
-    /// Creates the files that [`Tls::settings`] names.
-    pub fn copy_certificate(&self, pgdata: &Path, undo: &mut Undo) -> Result<()> {
-        CERTIFICATE.iter().filter(|_| *self == Tls::Kept).try_for_each(|(_, original, copy)| {
-            let content =
-                fs::read(pgdata.join(original)).with_context(|| format!("could not read \"{original}\""))?;
-            files::edit(&pgdata.join(copy), &content, 0o600, undo)
-        })
+    /// Creates the files that [`Tls::settings`] names. Base backups copy them, so the certificate is that of no member.
+    pub fn issue_certificate(&self, pgdata: &Path, undo: &mut Undo) -> Result<()> {
+        if *self != Tls::Kept {
+            return Ok(());
+        }
+        let issued = new_certificate(pgdata)?;
+        let mut contents = CERTIFICATE.into_iter().zip([issued.certificate, issued.key]);
+        contents
+            .try_for_each(|((_, file), text)| files::edit(&pgdata.join(file), text.as_bytes(), 0o600, undo))
     }
 }
 
-/// Removes the copies of the certificate unless a setting names them.
+fn new_certificate(pgdata: &Path) -> Result<Certificate> {
+    let cluster = image::decode_state(&fs::read(pgdata.join(paths::STATE))?)?.cluster;
+    let own = files::read_text(&pgdata.join(paths::CA))?
+        .zip(files::read_text(&paths::find_secret(pgdata, paths::CA_KEY))?)
+        .map(|(certificate, key)| Certificate { certificate, key })
+        .filter(|authority| certs::is_own_authority(authority, cluster));
+    // A base backup has no key of the authority, and biha has none of an operator's authority.
+    let authority = own.map_or_else(|| certs::authority(cluster), Ok)?;
+    Ok(certs::node(&authority, cluster, certs::NO_MEMBER)?)
+}
+
+/// The errors of a start with such a certificate, and without biha.
+fn try_certificate(server: &LocalServer) -> Result<Option<String>> {
+    let (directory, issued) = (tempfile::tempdir()?, new_certificate(&server.pgdata)?);
+    let mut settings = vec!["ssl=on".to_owned(), "shared_preload_libraries=".to_owned()];
+    for ((setting, name), text) in CERTIFICATE.into_iter().zip([issued.certificate, issued.key]) {
+        let path = directory.path().join(name);
+        files::replace(&path, text.as_bytes(), 0o600)?;
+        settings.push(format!("{setting}={}", path.display()));
+    }
+    Ok(steps::start_errors_with(server, &settings))
+}
+
+/// Removes the files of [`Tls::issue_certificate`] unless a setting names them.
 pub fn remove_certificate(server: &LocalServer) -> Result<()> {
     let sources = server.sources();
     let mut unused =
-        CERTIFICATE.iter().filter(|(_, _, copy)| !sources.iter().any(|line| line.value.ends_with(copy)));
-    unused.try_for_each(|(_, _, copy)| files::remove_file(&server.pgdata.join(copy)))
+        CERTIFICATE.iter().filter(|(_, file)| !sources.iter().any(|line| line.value.ends_with(file)));
+    unused.try_for_each(|(_, file)| files::remove_file(&server.pgdata.join(file)))
 }
 
 fn tls_rules(server: &LocalServer) -> Vec<String> {
@@ -109,6 +134,13 @@ fn tls_rules(server: &LocalServer) -> Vec<String> {
         matches!(Vec::from_iter(rule.split_whitespace())[..], ["hostssl", ..] | ["hostnossl", .., "reject"])
     };
     rules.iter().filter(requires_tls).map(beginning).collect()
+}
+
+/// Gives up the content of unlogged tables that a stopped node has kept for its next promotion. Without biha, recovery empties them.
+pub fn release_unlogged_tables(server: &LocalServer) -> Result<()> {
+    let files =
+        UnloggedFiles { data: &server.pgdata, version_directory: &format!("PG_{}_", server.tools.version) };
+    files.release().context("could not release the former content of unlogged tables")
 }
 
 /// Gives a setting this value in the file that determines it. A file that cannot be written is left to [`obstacles`].

@@ -132,6 +132,16 @@ impl Work {
             let path = directory.clone();
             self.undo.push(format!("remove \"{}\"", path.display()), move || files::empty(&path, true));
         }
+        if !self.file(paths::SECRET_FILES).exists() {
+            let parent = self.file(paths::SECRETS_PARENT);
+            make_private_directory(&parent)?;
+            make_private_directory(&self.file(paths::SECRET_FILES))?;
+            self.undo.push(format!("remove \"{}\"", parent.display()), move || files::empty(&parent, true));
+        }
+        // The server would move such a file over the new one.
+        for secret in paths::ALL_SECRETS {
+            files::remove_file(&self.server.pgdata.join(paths::former_place(secret)))?;
+        }
         let node = self.node.id;
         let secrets = self.secrets.clone();
         let control = datadir::control(&self.server.tools, &self.server.pgdata)?;

@@ -50,7 +50,7 @@ fn run_playbook(cluster: &Cluster, directory: &Path) -> Result<()> {
         let changes: Vec<_> =
             printed.split_whitespace().filter_map(|word| word.strip_prefix("changed=")).collect();
         ensure!(changes == expected, "{printed}");
-        let password = fs::read_to_string(directory.join("db2/pg_biha/pgpass"))?;
+        let password = fs::read_to_string(directory.join("db2/pg_biha/secrets/pgsql_tmp/pgpass"))?;
         let password = password.trim().rsplit(':').next().unwrap_or_default();
         let magic = shell("psql -XAt -p 6020 biha_db -c 'SELECT biha.get_magic_string()'")?;
         ensure!(

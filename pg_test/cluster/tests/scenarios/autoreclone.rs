@@ -61,7 +61,7 @@ fn hold_slot(cluster: &Cluster, node: &Node) -> Result<Child> {
     let mut receive = leader.program("pg_receivewal");
     receive.args(["-h", &leader.address.host, "-p", &leader.address.port.to_string()]);
     receive.args(["-U", "biha_replication_user", "-S", &slot, "--no-loop", "-D"]).arg(directory);
-    receive.env("PGPASSFILE", leader.data.join("pg_biha/pgpass")).stderr(Stdio::null());
+    receive.env("PGPASSFILE", leader.data.join("pg_biha/secrets/pgsql_tmp/pgpass")).stderr(Stdio::null());
     let holder = receive.spawn()?;
     leader.wait_value(
         "the slot to be held",

@@ -44,9 +44,11 @@ fn rows_restored(
     Ok(rows?.trim().to_owned())
 }
 
-/// Requires that a rehearsal with these commands of the backup tool finds the data equal. The backup names the cluster.
+/// Requires that a rehearsal with these commands of the backup tool finds the data equal.
 fn rehearse(cluster: &Cluster, mut bihactl: Command, options: &[&str]) -> Result<()> {
     bihactl.args(["restore", "--verify", "--username", "postgres"]).args(options);
+    let address = &cluster.leader()?.address;
+    bihactl.arg(format!("--cluster=host={} port={} user=postgres", address.host, address.port));
     run_program(
         bihactl
             .arg("-D")

@@ -35,7 +35,7 @@ fn plant_secrets(cluster: &Cluster, leader: &Node) -> Result<Vec<String>> {
     secrets.push(leader.biha_value("SELECT biha.get_magic_string()")?);
     secrets.push(leader.value("SELECT right(rolpassword, 40) FROM pg_authid WHERE rolname = 'app'")?);
     secrets.extend(
-        shell(leader, "sed -sn 2p pg_biha/*.key; grep -h : pg_biha/*pass* | sed 's/.*://'")?
+        shell(leader, "cd pg_biha/secrets/pgsql_tmp; sed -sn 2p *.key; grep -h : *pass* | sed 's/.*://'")?
             .lines()
             .map(str::to_owned),
     );

@@ -11,8 +11,8 @@ use biha_cluster_tests::scenario::run;
 use crate::common::{LONG_ENOUGH, failover_lines};
 
 /// As docs/configure/security.md says.
-const NEW_CERTIFICATE: &str = "openssl x509 -x509toreq -in node.crt -signkey node.key -copy_extensions copy |
-    openssl x509 -req -CA ca.crt -CAkey ca.key -copy_extensions copy -days 30 -out node.new && mv node.new node.crt";
+const NEW_CERTIFICATE: &str = "openssl x509 -x509toreq -in node.crt -signkey secrets/pgsql_tmp/node.key -copy_extensions copy |
+    openssl x509 -req -CA ca.crt -CAkey secrets/pgsql_tmp/ca.key -copy_extensions copy -days 30 -out node.new && mv node.new node.crt";
 
 #[test]
 fn a_new_certificate_needs_no_restart() {

@@ -67,7 +67,7 @@ fn a_new_password_is_applied_as_soon_as_the_leaders_file_has_it() {
         let verifier = "SELECT rolpassword FROM pg_authid WHERE rolname = 'biha_replication_user'";
         let is_changed = format!("SELECT ({verifier}) <> '{}'", old.value(verifier)?);
         for node in cluster.others(old.id).into_iter().chain([old]) {
-            node.edit("pg_biha/pgpass", |_| {
+            node.edit("pg_biha/secrets/pgsql_tmp/pgpass", |_| {
                 "# changed\r\n*:*:*:biha_replication_user:a\\:b\\\\c\r\n".to_owned()
             })?;
         }
@@ -134,7 +134,7 @@ fn members_log_in_whatever_others_change() {
         fs::copy(follower.data.join("pg_biha/node.crt"), home.join(".postgresql/root.crt"))?;
 
         follower.stop(StopMode::Fast)?;
-        let secret = follower.data.join("pg_biha/pgpass");
+        let secret = follower.data.join("pg_biha/secrets/pgsql_tmp/pgpass");
         fs::set_permissions(&secret, Permissions::from_mode(0o660))?;
         let mut other = follower.clone();
         other.runner.environment.extend(ENVIRONMENT.map(|(name, value)| (name.to_owned(), value.to_owned())));

@@ -60,7 +60,7 @@ fn a_failover_needs_no_valid_configuration_files() {
         })?;
         set_mode(second, "postgresql.conf", 0o000)?;
         for node in [first, second] {
-            set_mode(node, "pg_biha/pgpass", 0o644)?;
+            set_mode(node, "pg_biha/secrets/pgsql_tmp/pgpass", 0o644)?;
         }
         leader.kill_all()?;
         let new = cluster.wait_leader_other_than(leader.id, LONG_ENOUGH)?;
@@ -83,13 +83,13 @@ fn a_failover_needs_no_valid_configuration_files() {
 fn a_failover_survives_changes_that_followers_do_not_notice() {
     let mut expected = failover_lines();
     expected.push(expect("WARNING:  created directory * again", "it was removed"));
-    expected.push(expect("WARNING:  restored file \"pg_biha/pgpass\"", "it was removed"));
+    expected.push(expect("WARNING:  restored file \"pg_biha/secrets/pgsql_tmp/pgpass\"", "it was removed"));
     run(test_name!(), Cluster::builder(), &expected, |cluster, _| {
         let old = cluster.leader()?;
         for node in cluster.others(old.id) {
             node.prepend("postgresql.conf", "recovery_end_command = '/nowhere/command'\n")?;
             node.query("SELECT pg_reload_conf()")?;
-            fs::remove_file(node.data.join("pg_biha/pgpass"))?;
+            fs::remove_file(node.data.join("pg_biha/secrets/pgsql_tmp/pgpass"))?;
             fs::remove_dir(node.data.join("pg_notify"))?;
             fs::set_permissions(node.data.join("pg_wal"), Permissions::from_mode(0o500))?;
         }

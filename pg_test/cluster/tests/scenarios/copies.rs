@@ -2,20 +2,24 @@
 
 use std::fs;
 use std::net::TcpListener;
+use std::process::Command;
 
 use anyhow::ensure;
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::StopMode;
 use biha_cluster_tests::run::{both_streams, output, run as run_program};
 use biha_cluster_tests::scenario::run;
+use biha_pgdata::paths;
 
 use crate::common::{LONG_ENOUGH, base_backup, failover_lines};
 
 #[test]
 fn a_copy_with_an_address_of_its_own_is_refused_and_can_be_cloned() {
     require(Need::Network);
-    run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, _| {
+    let lines = [failover_lines(), vec![expect("node.key", "the base backup has no key")]].concat();
+    run(test_name!(), Cluster::builder(), &lines, |cluster, _| {
         let mut copy = cluster.next_node()?;
         let leader = cluster.leader()?;
         let machine = std::mem::replace(&mut copy.id, leader.id);
@@ -28,6 +32,12 @@ fn a_copy_with_an_address_of_its_own_is_refused_and_can_be_cloned() {
         let port = copy.address.port;
         copy.append("postgresql.biha.conf", &format!("port = {port}\nbiha.port = {}\n", copy.control_port))?;
         let timeline = leader.timeline()?;
+        copy.start()?;
+        copy.wait_log(0, "A base backup has no private key", LONG_ENOUGH)?;
+        copy.stop(StopMode::Fast)?;
+        // A snapshot has the secrets too.
+        let secrets = leader.data.join(paths::SECRETS_PARENT);
+        run_program(Command::new("cp").arg("-a").arg(secrets).arg(copy.data.join(paths::DIR)))?;
         copy.start()?;
         copy.wait_biha_value(
             "the refusal",
@@ -90,7 +100,7 @@ fn a_copy_with_an_address_of_its_own_is_refused_and_can_be_cloned() {
             copy.value("SELECT count(*) FROM pg_replication_slots")? == "0",
             "the original's slots are left"
         );
-        for secret in ["pg_biha/pgpass", "pg_biha/ca.key"] {
+        for secret in [paths::PASSFILE, paths::CA_KEY] {
             ensure!(
                 fs::read(copy.data.join(secret))? != fs::read(leader.data.join(secret))?,
                 "{secret} is the same"

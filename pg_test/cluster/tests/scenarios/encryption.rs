@@ -140,8 +140,8 @@ fn a_new_cluster_encrypts_and_verifies() {
 
         // The server loads a new node certificate without being asked to.
         let [other, third] = cluster.others(old.id)[..].try_into()?;
-        let renew = "openssl x509 -x509toreq -in node.crt -signkey node.key -copy_extensions copy |
-            openssl x509 -req -CA ca.crt -CAkey ca.key -copy_extensions copy -days 30 -out node.new && mv node.new node.crt";
+        let renew = "openssl x509 -x509toreq -in node.crt -signkey secrets/pgsql_tmp/node.key -copy_extensions copy |
+            openssl x509 -req -CA ca.crt -CAkey secrets/pgsql_tmp/ca.key -copy_extensions copy -days 30 -out node.new && mv node.new node.crt";
         run_program(old.runner.command("sh").args(["-c", renew]).current_dir(old.data.join("pg_biha")))?;
         wait_certificate(old, "pg_biha/node.crt")?;
 

@@ -295,7 +295,7 @@ fn a_follower_is_restarted(cluster: &Cluster) -> Result<()> {
         check(restart(body), 503, "restart conditions are not satisfied")?;
     }
     check(restart(json!({ "force": true })), 400, "unknown key")?;
-    let https = "biha.http_ssl = on\nssl_cert_file = 'pg_biha/node.crt'\nssl_key_file = 'pg_biha/node.key'\n";
+    let https = "biha.http_ssl = on\nssl_cert_file = 'pg_biha/node.crt'\nssl_key_file = 'pg_biha/secrets/pgsql_tmp/node.key'\n";
     node.append("postgresql.conf", https)?;
     check(local(node, "POST /reload", &["-u", MANAGER]), 202, "")?;
     wait_until("a pending restart", LONG_ENOUGH, || {

@@ -75,7 +75,8 @@ fn a_rolling_restart_stops_at_a_node_that_no_longer_answers_http() {
     run(test_name!(), with_http(), &fault_lines(), |cluster, _| {
         let leader = cluster.settle()?;
         // PostgreSQL can use an encrypted key, but the HTTP server cannot.
-        let encrypt = "openssl pkey -in pg_biha/node.key -aes128 -passout pass:word -out locked.key";
+        let encrypt =
+            "openssl pkey -in pg_biha/secrets/pgsql_tmp/node.key -aes128 -passout pass:word -out locked.key";
         cluster.nodes().iter().try_for_each(|node| shell(node, encrypt).map(drop))?;
         let tls = [
             "ssl=on",

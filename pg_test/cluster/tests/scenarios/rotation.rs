@@ -23,9 +23,9 @@ const ROTATION: &str =
 /// that stage.
 const STAGES: [(&str, &str); 4] = [
     ("trust_new_ca", "pg_biha/ca.crt.tmp"),
-    ("issue_certificates", "pg_biha/node.staged.tmp"),
+    ("issue_certificates", "pg_biha/secrets/pgsql_tmp/node.staged.tmp"),
     ("drop_old_ca", "pg_biha/ca.crt.tmp"),
-    ("change_password", "pg_biha/pgpass.tmp"),
+    ("change_password", "pg_biha/secrets/pgsql_tmp/pgpass.tmp"),
 ];
 
 fn expected_lines() -> Vec<Expected> {
@@ -58,7 +58,12 @@ fn read(node: &Node, name: &str) -> Result<String> {
 }
 
 fn password(node: &Node) -> Result<String> {
-    Ok(read(node, "pgpass")?.trim_end().rsplit(':').next().context("no password")?.to_owned())
+    Ok(read(node, "secrets/pgsql_tmp/pgpass")?
+        .trim_end()
+        .rsplit(':')
+        .next()
+        .context("no password")?
+        .to_owned())
 }
 
 fn accepts(node: &Node, password: &str) -> Result<bool> {
@@ -92,7 +97,7 @@ fn a_rotation_survives_the_failure_of_its_leader() {
     run(test_name!(), Cluster::builder().sync_standbys(1), &expected_lines(), |cluster, _| {
         let oracle = Oracle::start(cluster, Load::default())?;
         let leader = cluster.wait_healthy(LONG_ENOUGH)?;
-        let (old_password, old_key) = (password(leader)?, read(leader, "ca.key")?);
+        let (old_password, old_key) = (password(leader)?, read(leader, "secrets/pgsql_tmp/ca.key")?);
         let mut held = cluster.others(leader.id)[0];
         fs::create_dir(held.data.join(STAGES[0].1))?;
         let mut command = bihactl(cluster, held, &format!("rotate all -t {}", 4 * LONG_ENOUGH.as_secs()));
@@ -138,7 +143,10 @@ fn a_rotation_survives_the_failure_of_its_leader() {
         let new_password = password(leader)?;
         for node in cluster.nodes() {
             ensure!(!accepts(node, &old_password)? && accepts(node, &new_password)?, "node {}", node.id);
-            ensure!(read(node, "ca.key")? != old_key && read(node, "ca.crt")?.matches("BEGIN").count() == 1);
+            ensure!(
+                read(node, "secrets/pgsql_tmp/ca.key")? != old_key
+                    && read(node, "ca.crt")?.matches("BEGIN").count() == 1
+            );
             ensure!(!node.log_since(0)?.contains(&new_password), "node {} has logged the password", node.id);
         }
 
@@ -146,7 +154,9 @@ fn a_rotation_survives_the_failure_of_its_leader() {
         // PostgreSQL would take this password for a hash.
         let edited = format!("md5{}", "0".repeat(32));
         for node in cluster.others(leader.id) {
-            node.edit("pg_biha/pgpass", |_| format!("*:*:*:biha_replication_user:{edited}\n"))?;
+            node.edit("pg_biha/secrets/pgsql_tmp/pgpass", |_| {
+                format!("*:*:*:biha_replication_user:{edited}\n")
+            })?;
         }
         fail_over(cluster, &oracle)?;
         wait_until("the former leader to learn the password", LONG_ENOUGH, || {
@@ -166,10 +176,13 @@ fn a_rotation_reaches_referees_and_nodes_that_lag_or_are_away() {
         let (follower, referee) = (cluster.others(leader.id)[0], cluster.referee());
         let old_password = password(leader)?;
         provision::write_magic(cluster)?;
-        let old_certificate = read(referee, "node.key")?;
+        let old_certificate = read(referee, "secrets/pgsql_tmp/node.key")?;
         let old_authority = read(leader, "ca.crt")?;
         rotate(cluster, follower, "certificates")?;
-        ensure!(read(referee, "node.key")? != old_certificate && read(leader, "ca.crt")? == old_authority);
+        ensure!(
+            read(referee, "secrets/pgsql_tmp/node.key")? != old_certificate
+                && read(leader, "ca.crt")? == old_authority
+        );
         rotate(cluster, leader, "ca")?;
         let mut stranger = follower.clone();
         (stranger.id, stranger.data) = (9, cluster.directory.join("stranger"));

@@ -45,7 +45,7 @@ fn a_server_that_would_stay_down_goes_on_leading() {
         let before = (leader.postmaster(), follower.postmaster());
         for node in [leader, follower] {
             let key = node.data.join("open.key");
-            fs::copy(node.data.join("pg_biha/node.key"), &key)?;
+            fs::copy(node.data.join("pg_biha/secrets/pgsql_tmp/node.key"), &key)?;
             fs::set_permissions(&key, Permissions::from_mode(0o644))?;
         }
         let hand_over = format!("SELECT biha.set_leader({})", follower.id);

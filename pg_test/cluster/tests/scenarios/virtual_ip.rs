@@ -327,8 +327,7 @@ fn what_cannot_work_is_refused_at_once() {
         figures.time("IPv6 switchover", begin.elapsed());
 
         // The server may want HTTPS.
-        let https =
-            "biha.http_ssl = on\nssl_cert_file = 'pg_biha/node.crt'\nssl_key_file = 'pg_biha/node.key'\n";
+        let https = "biha.http_ssl = on\nssl_cert_file = 'pg_biha/node.crt'\nssl_key_file = 'pg_biha/secrets/pgsql_tmp/node.key'\n";
         cluster.wait_healthy(LONG_ENOUGH)?;
         leader.append("postgresql.conf", https)?;
         leader.restart(StopMode::Fast)?;

@@ -237,9 +237,11 @@ pub fn check_owner(environment: &Environment) -> Result<()> {
              its own volume, or correct BIHA_NODES and BIHA_NODE_ID.",
         ));
     }
-    if is_running(&node, (member.host.clone(), member.port)) {
+    let is_base_backup = node.password().is_err() && !paths::find_secret(pgdata, paths::KEY).exists();
+    if is_base_backup || is_running(&node, (member.host.clone(), member.port)) {
+        let place = if is_base_backup { "belongs" } else { "is running" };
         return Err(failed(format!(
-            "\"{shown}\" is a copy of node {id}, which is running at {}:{}",
+            "\"{shown}\" is a copy of node {id}, which {place} at {}:{}",
             member.host, member.port
         ))
         .hint(format!(

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use biha_core::{ClusterId, NodeId, bare_host, image};
 use biha_io::TlsConfig;
+use biha_pgdata::paths;
 use rustls::{Connection, StreamOwned};
 
 use super::bundle;
@@ -68,8 +69,9 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The node's certificate, after a check that the other members will accept it.
 pub fn credentials(host: &Host) -> Result<(ClusterId, TlsConfig)> {
-    let [state, authority, certificate, key] =
-        ["biha.state", "ca.crt", "node.crt", "node.key"].map(|name| host.pgdata.join("pg_biha").join(name));
+    let [state, authority, certificate] =
+        [paths::STATE, paths::CA, paths::CERTIFICATE].map(|name| host.pgdata.join(name));
+    let key = paths::find_secret(&host.pgdata, paths::KEY);
     let cluster = image::decode_state(&std::fs::read(state)?)?.cluster;
     let tls = TlsConfig::load(&authority, &certificate, &key)?;
     tls.check_name(cluster, host.id)?;
@@ -118,16 +120,11 @@ impl Peers {
         let (host, mut members) = (&journal.host, journal.members.clone());
         let (_, _, control_port) = members.remove(&host.id).context("this node is not a member")?;
         let (cluster, tls) = credentials(host)?;
-        let files = host.node_files()?;
-        let login = files.login(Vec::new());
+        let login = host.node_files()?.login(Vec::new());
         let shared = Arc::new(Shared {
             cluster,
             tls,
-            login: if files.config.settings.encryption.is_required() {
-                login.requiring_encryption()
-            } else {
-                login
-            },
+            login,
             new_version: host.new.version,
             bundle: host.work(bundle::FILE),
             journal: Mutex::new(serde_json::to_vec(journal)?),

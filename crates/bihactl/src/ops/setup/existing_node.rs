@@ -1,6 +1,7 @@
 //! `--if-not-exists`: recognizes a data directory that already is the node which `init` or `add` would create.
 
 use std::fs;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use biha_core::{ClusterId, Member, Mode, NodeId, image};
@@ -114,17 +115,16 @@ impl ExistingNode {
 
     /// The magic string that names this node.
     pub fn magic(&self) -> Result<Magic> {
-        let read = |name: &str| {
-            let file = self.dir.file(name);
+        let read = |file: PathBuf| {
             fs::read_to_string(&file).with_context(|| format!("could not read \"{}\"", file.display()))
         };
         Ok(Magic {
             cluster: self.cluster,
             host: self.member.host.clone(),
             port: self.member.port,
-            ca_certificate: read(paths::CA)?,
-            ca_key: read(paths::CA_KEY)?,
-            password: self.files.password.clone(),
+            ca_certificate: read(self.dir.file(paths::CA))?,
+            ca_key: read(paths::find_secret(&self.dir.path, paths::CA_KEY))?,
+            password: self.files.password()?,
             requires_encryption: self.files.config.settings.encryption.is_required(),
         })
     }

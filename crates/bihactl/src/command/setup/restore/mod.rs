@@ -45,15 +45,14 @@ pub struct Restore {
     /// The backup and the target.
     #[command(flatten)]
     pub recovery: Recovery,
-    /// Instead of a backup, restore the data that a rewind or a re-clone has replaced: a directory in the node's pg_biha/pgsql_tmp.
+    /// Instead of a backup, restore the data that a rewind, a trim or a re-clone has replaced: a directory in the node's pg_biha/pgsql_tmp.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["from_backup", "restore_command", "target", "target_timeline", "if_not_exists"], help_heading = "Backup options")]
     pub from_replaced: Option<PathBuf>,
     /// Rehearse the restore: recover the backup in DIR to the end of the archive, compare it with the cluster, and delete it.
     /// Exit status: 0 equal; 1 different, or the restore has failed; 2 the rehearsal could not run; 4 not all data was compared.
-    #[arg(long, conflicts_with_all = ["from_replaced", "target", "if_not_exists", "log"], help_heading = "Rehearsal options")]
+    #[arg(long, conflicts_with_all = ["from_replaced", "target", "if_not_exists", "log"], requires = "cluster", help_heading = "Rehearsal options")]
     pub verify: bool,
-    /// With --verify: the data directory of a local member, or a superuser's connection string [default: the members and the
-    /// password that the backup names].
+    /// With --verify: the data directory of a local member, or a superuser's connection string.
     #[arg(long, value_name = "DIR|CONNINFO", requires = "verify", help_heading = "Rehearsal options")]
     pub cluster: Option<ConnectionString>,
     /// Take the whole cluster back to the target, and discard all later changes. Run this on the leader's host.
@@ -103,11 +102,11 @@ pub fn run(args: &Restore) -> Result<()> {
         fallback_restore_command: None,
         purpose: Purpose::Standalone,
     };
-    match args.port {
-        Some(port) if !args.verify => restore_standalone(args, &restoration, port),
-        _ => {
-            rehearsal::run(Restoration { purpose: Purpose::Rehearsal, ..restoration }, args.cluster.as_ref())
+    match (&args.cluster, args.port) {
+        (Some(cluster), _) => {
+            rehearsal::run(Restoration { purpose: Purpose::Rehearsal, ..restoration }, cluster)
         }
+        (None, port) => restore_standalone(args, &restoration, port.context("the port is missing")?),
     }
 }
 

@@ -18,6 +18,7 @@ use crate::node_files::NodeFiles;
 use crate::ops::plain_server::Tls;
 use crate::ops::setup::{former_doubt, removal};
 use crate::outcome::{Advice, refused};
+use crate::sql::NoAnswer;
 use crate::steps::inherited::Inherited;
 use crate::steps::restore_mark::Mark;
 use crate::undo::Undo;
@@ -71,7 +72,7 @@ impl Restoration<'_> {
             tls.announce(server);
         }
         let mut undo = Undo::default();
-        tls.copy_certificate(&dir.path, &mut undo)?;
+        tls.issue_certificate(&dir.path, &mut undo)?;
         if tls == Tls::Kept {
             let settings = tls.settings().into_iter().map(|(name, value)| (name, value.to_owned()));
             write_settings(dir, &Vec::from_iter(settings))?;
@@ -85,9 +86,7 @@ impl Restoration<'_> {
     fn refuse_running_cluster(&self, node_files: &NodeFiles) -> Result<()> {
         for (id, member) in &node_files.config.members {
             let Member { host, port, .. } = member;
-            if self.purpose == (Purpose::Cluster { force: false })
-                && node_files.login(vec![(host.clone(), *port)]).connect_within(QUERY_TIMEOUT).is_ok()
-            {
+            if self.purpose == (Purpose::Cluster { force: false }) && answers(node_files, member) {
                 return Err(refused(format!(
                     "the cluster is not lost: its node {id} answers at {host}:{port}"
                 ))
@@ -104,6 +103,14 @@ impl Restoration<'_> {
             interrupt::check()?;
         }
         Ok(())
+    }
+}
+
+/// A backup has no password or an outdated one, so a server that refuses the login may be the member too.
+fn answers(node_files: &NodeFiles, member: &Member) -> bool {
+    match node_files.login(vec![(member.host.clone(), member.port)]).connect_within(QUERY_TIMEOUT) {
+        Ok(_) => true,
+        Err(error) => !NoAnswer::refusals(&error).is_empty(),
     }
 }
 

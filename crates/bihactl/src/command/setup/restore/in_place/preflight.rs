@@ -96,7 +96,7 @@ pub fn check(args: &Restore, work: &Work) -> Result<Leader> {
     Ok(Leader {
         system_identifier: server.control_data()?.value("Database system identifier")?,
         term: Timeline::try_from(view.term).context("invalid term")?,
-        password: work.node_files()?.password,
+        password: work.node_files()?.password()?,
         restore_command: session.query_one("SHOW restore_command", &[])?.get::<_, String>(0).into(),
         server,
         superuser,

@@ -24,7 +24,6 @@ use self::scratch::Scratch;
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
 use crate::local_server::temporary::{PrivateServer, Purpose, confinement};
-use crate::node_files::NodeFiles;
 use crate::ops::setup::restore::{RecoveredPosition, Restoration, duration};
 use crate::outcome::{Advice, failed, incomplete, refused};
 use crate::render::bytes;
@@ -64,7 +63,7 @@ impl Ending {
     }
 }
 
-pub fn run(restoration: Restoration<'_>, cluster: Option<&ConnectionString>) -> Result<()> {
+pub fn run(restoration: Restoration<'_>, cluster: &ConnectionString) -> Result<()> {
     // Only the text is kept, because a refusal would have exit status 1, which means an unusable backup here.
     let (result, detail) = rehearse_and_record(restoration, cluster).map_err(|error| {
         report::set("result", "error");
@@ -90,14 +89,14 @@ pub fn run(restoration: Restoration<'_>, cluster: Option<&ConnectionString>) -> 
     }
 }
 
-fn rehearse_and_record(restoration: Restoration<'_>, named: Option<&ConnectionString>) -> Result<Conclusion> {
-    let mut cluster = named.map(Cluster::named).transpose()?;
+fn rehearse_and_record(restoration: Restoration<'_>, named: &ConnectionString) -> Result<Conclusion> {
+    let cluster = Cluster::named(named)?;
     let scratch = Scratch::create(restoration.pgdata, restoration.bindir)?;
     let Ending { result, detail, public_detail } =
-        rehearse(&Restoration { pgdata: &scratch.pgdata(), ..restoration }, &mut cluster)?;
+        rehearse(&Restoration { pgdata: &scratch.pgdata(), ..restoration }, &cluster)?;
     interrupt::check()?;
-    let recorded = cluster.context("the cluster is not known; name it with --cluster").and_then(|cluster| {
-        Server::new(cluster.leader()?)?.ask::<()>(&Request::Rehearsed { result, detail: public_detail })
+    let recorded = cluster.leader().and_then(|leader| {
+        Server::new(leader)?.ask::<()>(&Request::Rehearsed { result, detail: public_detail })
     });
     report::set("recorded", recorded.is_ok());
     if let Err(error) = recorded {
@@ -107,7 +106,7 @@ fn rehearse_and_record(restoration: Restoration<'_>, named: Option<&ConnectionSt
 }
 
 /// An error says nothing about the backup.
-fn rehearse(restoration: &Restoration<'_>, cluster: &mut Option<Cluster>) -> Result<Ending> {
+fn rehearse(restoration: &Restoration<'_>, cluster: &Cluster) -> Result<Ending> {
     let began = Instant::now();
     let copied = restoration.copy().and_then(|mark| {
         let (_, server) = restoration.probe()?;
@@ -118,8 +117,6 @@ fn rehearse(restoration: &Restoration<'_>, cluster: &mut Option<Cluster>) -> Res
         Err(error) => return Ok(Ending::error("the backup's command", &error)),
     };
     confinement::require_library(&server)?;
-    let found = cluster.take().map_or_else(|| Cluster::of_backup(restoration.pgdata), Ok)?;
-    let cluster = cluster.insert(found);
     let before = Leader::read(&mut cluster.leader()?)?;
     if before.system != control.value::<u64>("Database system identifier")? {
         let detail = "the backup belongs to another cluster, or was taken before a major upgrade";
@@ -234,15 +231,6 @@ impl Cluster {
             pgdata: pgdata.map(Path::to_owned),
             dbname,
         })?)
-    }
-
-    fn of_backup(pgdata: &Path) -> Result<Cluster> {
-        let found = NodeFiles::read(pgdata).context("the backup does not name a cluster").and_then(|files| {
-            Cluster::checked(files.login(
-                files.config.members.values().map(|member| (member.host.clone(), member.port)).collect(),
-            ))
-        });
-        found.map_err(|error| failed(format!("{error:#}")).hint("Name the cluster with --cluster."))
     }
 
     fn checked(login: Login) -> Result<Cluster> {
