@@ -23,6 +23,7 @@ use crate::files::pause_point;
 use crate::files::standby_signal;
 use crate::hooks::fence_command;
 use crate::pg::{activity, backends, compat, control, recovery, wait, xlog};
+use crate::replay::unlogged;
 use crate::settings::guc;
 use crate::settings::log_level::AGENT;
 use crate::wal::{self, archive_status, history, partial_segment, summaries};
@@ -90,6 +91,7 @@ pub fn promote(
     steps.done("replay");
     kept_logical::prepare_promotion();
     check_next_timeline(timeline, first_placeholder)?;
+    unlogged::before_promotion()?;
     write_placeholders(timeline, first_placeholder)
         .map_err(|e| failure!("could not make placeholders: {e}"))?;
     steps.done("placeholders");
@@ -99,6 +101,7 @@ pub fn promote(
     steps.done("promotion");
     update_standby_signal();
     steps.done("standby.signal");
+    unlogged::after_promotion()?;
     let opened = xlog::timeline_in_production();
     if opened != Some(timeline) {
         return Err(failure!("the server opened timeline {opened:?} instead of {timeline}"));

@@ -48,6 +48,8 @@ pub struct ControlFile {
     pub next_transaction: u64,
     /// How far replay must come before the data is consistent; 0 until crash recovery has ended.
     pub min_recovery: Lsn,
+    /// The LSN that the next page of an unlogged index was to get at that checkpoint.
+    pub unlogged_lsn: u64,
     /// The data is a copy, and replay has not come to the end of the backup yet.
     pub in_backup: bool,
     /// The newest timeline whose WAL was replayed or written.
@@ -119,6 +121,7 @@ pub fn read_in(data: &CStr) -> Option<ControlFile> {
         checkpoint_timeline: file.checkPointCopy.ThisTimeLineID,
         next_transaction: file.checkPointCopy.nextXid.value,
         min_recovery: Lsn(file.minRecoveryPoint),
+        unlogged_lsn: file.unloggedLSN,
         in_backup: file.backupEndRequired || (file.backupStartPoint, file.backupEndPoint) != (0, 0),
         timeline: file.checkPointCopy.ThisTimeLineID.max(file.minRecoveryPointTLI),
         enables_commit_timestamps_later: file.track_commit_timestamp
@@ -217,6 +220,7 @@ mod tests {
             checkpoint_timeline: 1,
             next_transaction: 700,
             min_recovery: Lsn(min_recovery),
+            unlogged_lsn: 1000,
             in_backup,
             timeline: 1,
             enables_commit_timestamps_later: false,

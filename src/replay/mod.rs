@@ -15,6 +15,7 @@ mod growth;
 mod orphaned_files;
 mod question;
 mod refusal;
+pub mod unlogged;
 mod wait;
 
 use std::fmt::{self, Display, Formatter};
@@ -49,7 +50,7 @@ pub fn register() {
 pub fn install() {
     wait::install();
     commit_timestamps::install();
-    redo::around_replay(|| {}, redo::observe_assigned_transactions);
+    redo::around_replay(unlogged::before_replay, redo::observe_assigned_transactions);
     database_copies::install(await_reclone);
     redo::before_new_pages(growth::await_space);
     redo::before_new_fork(|place| {

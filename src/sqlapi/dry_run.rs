@@ -7,6 +7,7 @@ use pgrx::spi;
 use super::forecast::heard;
 use super::{invalid, node_id, published_status, require};
 use crate::agent::handover;
+use crate::replay::unlogged;
 
 #[pg_extern(name = "set_leader", volatile, parallel_unsafe)]
 fn would_set_leader(
@@ -47,6 +48,9 @@ fn would_set_leader(
             ));
         }
     }
+    if status.leader.is_some_and(|leader| leader != target) {
+        rows.extend(unlogged_tables());
+    }
     Ok(TableIterator::new(rows))
 }
 
@@ -56,6 +60,16 @@ const STARTS: &str = "the leader's server would start again";
 
 fn row(requirement: Requirement) -> (String, String, Option<bool>) {
     (requirement.name.to_owned(), requirement.value, Some(requirement.fulfilled))
+}
+
+/// A consequence of the switchover, which does not prevent it.
+fn unlogged_tables() -> Option<(String, String, Option<bool>)> {
+    let value = match unlogged::exist() {
+        Ok(false) => return None,
+        Ok(true) => "they will be empty on the new leader, and unlogged sequences will restart".to_owned(),
+        Err(error) => format!("any such table will be empty on the new leader ({error})"),
+    };
+    Some((Requirement::UNLOGGED_TABLES.to_owned(), value, Some(true)))
 }
 
 fn streams(target: NodeId) -> Result<Requirement, spi::Error> {

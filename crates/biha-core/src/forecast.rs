@@ -75,6 +75,11 @@ pub struct Requirement {
     pub fulfilled: bool,
 }
 
+impl Requirement {
+    /// The name of the row which says that a change of leader empties these tables. It is always fulfilled.
+    pub const UNLOGGED_TABLES: &str = "unlogged tables";
+}
+
 /// A member that has so many bytes of WAL to replay, or fewer, accepts writes a fraction of a second after it was elected.
 pub const REPLAYED_SOON: u64 = 16 * 1024 * 1024;
 

@@ -34,6 +34,9 @@ impl Successor {
 /// events, and one for short tasks.
 pub const OWN_WORKERS: u32 = 6;
 
+/// The bytes of WAL that a node retains for an absent member, unless `max_slot_wal_keep_size` is set.
+pub const MEMBER_WAL_LIMIT: u64 = 5 << 30;
+
 /// The `max_worker_processes` with which a member runs. From PostgreSQL's default on, the number is the administrator's.
 pub fn effective_workers(configured: u32) -> u32 {
     configured.saturating_add(OWN_WORKERS).min(8).max(configured)

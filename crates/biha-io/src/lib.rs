@@ -33,6 +33,7 @@ pub mod secrets;
 pub mod segment_file;
 mod statefiles;
 pub mod trial_stage;
+pub mod unlogged;
 pub mod unverified_tls;
 
 pub use amount::wal_amount;

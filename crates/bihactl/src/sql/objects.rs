@@ -10,7 +10,7 @@ use postgres_protocol::password::scram_sha_256;
 use super::{Client, Login, server_error};
 use crate::{interrupt, ui};
 
-pub use existing::{RunningServer, databases, hba_mistakes, running_server, unlogged_tables};
+pub use existing::{RunningServer, databases, hba_mistakes, running_server};
 
 const USER: &str = biha_io::passfile::MEMBER_ROLE;
 const DATABASE: &str = "biha_db";

@@ -211,7 +211,7 @@ fn an_old_and_much_edited_server_is_converted_and_leaves_again() {
 
     // pg_rewind and copies log in as the members' own role.
     let member = format!(
-        "host={} port={} user=biha_replication_user dbname=biha_db passfile={}/pg_biha/pgpass",
+        "host={} port={} user=biha_replication_user dbname=biha_db passfile={}/pg_biha/secrets/pgsql_tmp/pgpass",
         server.world.dir.path().display(),
         server.ports.0,
         server.data
@@ -265,7 +265,7 @@ fn a_server_that_came_through_pg_upgrade_can_be_rewound_against() {
     convert.extend(world.node(&new, &ports));
     assert!(world.bihactl(&convert).status.success());
     let member = format!(
-        "host=127.0.0.1 port={} user=biha_replication_user dbname=biha_db passfile={new}/pg_biha/pgpass",
+        "host=127.0.0.1 port={} user=biha_replication_user dbname=biha_db passfile={new}/pg_biha/secrets/pgsql_tmp/pgpass",
         ports.0
     );
     // These are the functions that pg_rewind calls.

@@ -99,7 +99,15 @@ fn a_new_cluster_keeps_the_numbers_for_its_later_nodes() {
 pub fn check_node(world: &World, name: &str, id: u32) {
     let dir = world.path(name).join("pg_biha");
     assert_eq!(mode(&dir), 0o700);
-    for file in ["biha.conf", "biha.state", "node.crt", "node.key", "ca.crt", "ca.key", "pgpass"] {
+    for file in [
+        "biha.conf",
+        "biha.state",
+        "node.crt",
+        "secrets/pgsql_tmp/node.key",
+        "ca.crt",
+        "secrets/pgsql_tmp/ca.key",
+        "secrets/pgsql_tmp/pgpass",
+    ] {
         assert_eq!(mode(&dir.join(file)), 0o600, "{file}");
     }
     assert!(!dir.join("bihactl.unfinished").exists());
@@ -144,7 +152,8 @@ fn add_second(world: &World, leader: &str, magic: &str, two: &(String, String)) 
     assert!(world.path("n2/standby.signal").exists());
     assert!(!world.path("n2/log/old").exists(), "logs are the leader's own");
     assert!(!world.path("n2/pg_biha.removed.1").exists(), "a former cluster's secrets are not copied");
-    let keys = ["n1", "n2"].map(|node| fs::read(world.path(node).join("pg_biha/node.key")).expect("read"));
+    let keys = ["n1", "n2"]
+        .map(|node| fs::read(world.path(node).join("pg_biha/secrets/pgsql_tmp/node.key")).expect("read"));
     assert_ne!(keys[0], keys[1], "the identity is the node's own");
 }
 
@@ -237,13 +246,10 @@ fn a_running_server_is_converted() {
     let ports = ports();
     let data = world.path("n1").display().to_string();
     ordinary(&world, &data, &ports.0, "");
-    let host = world.dir.path().display().to_string();
-    world.tool("psql", &["-qXh", &host, "-p", &ports.0, "postgres", "-c", "CREATE UNLOGGED TABLE u ()"]);
     let mut args = vec!["init", "--convert", "-t", "30"];
     args.extend(world.node(&data, &ports));
     let output = world.bihactl(&args);
     assert!(output.status.success());
-    assert!(text(&output).contains("unlogged"));
     for cost_or_choice in ["a quarter of the throughput", "sslmode=disable", "--no-encryption"] {
         assert!(text(&output).contains(cost_or_choice), "{}", text(&output));
     }
@@ -252,6 +258,7 @@ fn a_running_server_is_converted() {
     let auto = fs::read_to_string(world.path("n1/postgresql.auto.conf")).expect("read");
     assert_eq!(auto, "work_mem = '5MB'\n");
     assert!(world.path("n1/postgresql.auto.conf.before-biha").exists());
+    let host = world.dir.path().display().to_string();
     let query = "SHOW shared_preload_libraries";
     let libraries = world.tool("psql", &["-qAtXh", &host, "-p", &ports.0, "postgres", "-c", query]);
     assert_eq!(libraries.trim(), "biha, auto_explain");

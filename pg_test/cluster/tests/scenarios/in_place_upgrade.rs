@@ -98,7 +98,7 @@ fn the_documented_commands_keep_data_settings_and_backups() {
     const SCHEMA: &str = "CREATE TABLE marks (mark text); CREATE UNLOGGED TABLE scratch (n int PRIMARY KEY); CREATE SEQUENCE counter START 42;
         CREATE TABLE far (n int PRIMARY KEY, body text) TABLESPACE space;
         INSERT INTO far SELECT n, repeat(md5(n::text), n) FROM generate_series(1, 1000) n;
-        ALTER ROLE ALL SET search_path = public, other; SELECT lo_from_bytea(7, 'large'), nextval('counter')";
+        INSERT INTO scratch VALUES (7); ALTER ROLE ALL SET search_path = public, other; SELECT lo_from_bytea(7, 'large'), nextval('counter')";
     const CONTENTS: &str = "SELECT concat(md5(string_agg(body, '' ORDER BY n)), lo_get(7), current_setting('search_path'), current_setting('work_mem'), current_setting('lock_timeout')) FROM far";
     const CONFIG: &str = "SELECT jsonb_agg(c ORDER BY id) FROM biha.config() c";
     require(Need::LaterPostgres);
@@ -164,6 +164,7 @@ fn the_documented_commands_keep_data_settings_and_backups() {
                         && node.data.join("pg_wal").is_symlink()
                 );
             }
+            ensure!(leader.value("TABLE scratch")? == "7", "the unlogged table has lost its row");
             ensure!(leader.value("INSERT INTO scratch VALUES (nextval('counter')) RETURNING n > 42")? == "t");
             Commands::everywhere(cluster, &[])?.expect(0, "unchanged")?;
             back_up(cluster, &Node { bindir: new_bindir(), ..leader.clone() }, "new")?;

@@ -150,6 +150,7 @@ impl<'a> Place<'a> {
     /// The states that the other members report, each with its number.
     fn others(&self) -> Result<Vec<(NodeId, Seen)>> {
         let Some(login) = self.node_files.others() else { return Ok(Vec::new()) };
+        let login = login.accepting_plain_member();
         let others = self.node_files.config.members.iter().filter(|(id, _)| **id != self.node_files.id);
         others
             .map(|(id, member)| {
@@ -266,7 +267,7 @@ impl<'a> Place<'a> {
         let parameters = files::read_text(&self.dir.file(CLUSTER_CONF_FILE))?.unwrap_or_default();
         let mut conf =
             BihaConf::parse(&String::from_utf8_lossy(&before)).with_cluster_parameters(&parameters);
-        tls.copy_certificate(&self.dir.path, undo)?;
+        tls.issue_certificate(&self.dir.path, undo)?;
         tls.settings()
             .into_iter()
             .chain([(STANDBY_NAMES, "")])
@@ -347,6 +348,7 @@ pub fn off(args: &OffOn) -> Result<()> {
     // biha keeps this file for as long as its server runs. If something else has started the server since, it is a standby.
     if place.runs_biha()? || signal.exists() {
         place.stop()?;
+        plain_server::release_unlogged_tables(&place.server)?;
         match fs::remove_file(&signal) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(error).with_context(|| format!("could not remove \"{}\"", signal.display()));

@@ -118,6 +118,9 @@ pub fn run(args: &Restart) -> Result<()> {
         if numbers.is_empty() { "no follower".to_owned() } else { format!("node {}", numbers.join(", ")) };
     ui::say(&format!("to restart: {numbers}{then}"));
     if args.dry_run {
+        if switches_over {
+            switchover::warn_of_unlogged_tables(&mut rolling.connect(leader(&view)?)?, &view)?;
+        }
         return Ok(());
     }
     for (done, node) in followers.iter().enumerate() {

@@ -26,7 +26,7 @@ use crate::ops::setup::init;
 use crate::outcome::Advice;
 use crate::outcome::failed;
 use crate::sql::{Login, MEMBER_USER, describe, superuser_session};
-use crate::steps::{self, staging};
+use crate::steps::staging;
 use crate::tools::Tools;
 use crate::{files, hint, ui};
 
@@ -206,10 +206,7 @@ fn fill(
         let Some(scripts) = scripts else { return Ok(()) };
         // A script that starts the server with its own options finds it in the usual directory again.
         let socket = sockets.first().or(login.hosts.first().map(|(directory, _)| directory));
-        scripts.run(environment, &server.tools, socket.context("the server has no socket")?)?;
-        // A script may have stopped the server, or restarted it elsewhere.
-        let _ = steps::warn_of_unlogged_tables(&login);
-        Ok(())
+        scripts.run(environment, &server.tools, socket.context("the server has no socket")?)
     });
     let stopped = if datadir::running(&server.pgdata)?.is_some() { private.stop() } else { Ok(()) };
     filled.and(stopped)

@@ -260,7 +260,7 @@ fn take_out(args: &Remove, leaving: &Leaving) -> Result<()> {
     }
     let is_free_of_doubt = matches!(incidents::RECORD.within(&dir.path).load(), Loaded::Present(stored) if !stored.incidents.doubts.has_node_in_doubt());
     let mut undo = Undo::default();
-    tls.copy_certificate(&dir.path, &mut undo)?;
+    tls.issue_certificate(&dir.path, &mut undo)?;
     leaving.edit(Procedure::Removal, &aside, &mut undo)?;
     for (name, value) in tls.settings().into_iter().chain([(STANDBY_NAMES, "")]) {
         plain_server::impose(server, name, value, &mut undo)?;
@@ -277,6 +277,7 @@ fn take_out(args: &Remove, leaving: &Leaving) -> Result<()> {
     undo.disarm();
     report::record_change();
     remove_replaced_data(&aside, is_free_of_doubt);
+    plain_server::release_unlogged_tables(server)?;
     tell(dir, *writable || !dir.standby, obstacles)
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use biha_core::{Mode, NodeId};
 use biha_io::UPGRADE_LOCK;
+use biha_io::unlogged::{Shutdown, UnloggedFiles};
 use serde::{Deserialize, Serialize};
 
 use super::control_file::ControlFile;
@@ -203,7 +204,7 @@ impl Host {
     /// A referee has none of the cluster's data, so its new database needs only biha's objects.
     pub fn build_referee(&self) -> Result<()> {
         let private = Temporary::start(&self.staged(), &[])?;
-        let (login, password) = (private.login(self)?, self.node_files()?.password);
+        let (login, password) = (private.login(self)?, self.node_files()?.password()?);
         sql::create_objects(&Objects { login: &login, password: &password }, &mut Created::default())?;
         private.stop()
     }
@@ -214,6 +215,18 @@ impl Host {
         control::stop(&staged, "fast")?;
         fs::write(staged.pgdata.join("standby.signal"), b"")?;
         Temporary::start(&staged, &[])
+    }
+
+    /// The staged server starts as a standby, which would empty its unlogged tables. biha restores them if this node leads next.
+    pub fn keep_unlogged(&self) -> Result<()> {
+        let data = &self.staged().pgdata;
+        let control = ControlFile::read(&self.new, data)?;
+        let shutdown = Shutdown {
+            checkpoint: control.shutdown_checkpoint()?.position,
+            has_checksums: control.field::<u32>("Data page checksum version")? != 0,
+        };
+        let files = UnloggedFiles { data, version_directory: &self.new_tablespace_directory };
+        files.keep(shutdown).context("could not keep the content of unlogged tables")
     }
 
     pub fn sync(&self) -> Result<()> {

@@ -187,7 +187,7 @@ fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<Task>, bool)> {
     let has_data = host.mode == Mode::Regular;
     if has_data {
         let mut session = host.superuser_session("biha_db")?;
-        check_obstacles(&mut findings, &mut session)?;
+        check_obstacles(&mut findings, host, &mut session)?;
         losses.extend(Inventory::of_old_server(host)?.losses(host.id));
         cluster = parameters::current(&mut session)?.parameters;
         host.archive = archive::in_use(&host.server(&host.old), &cluster);
@@ -201,8 +201,6 @@ fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<Task>, bool)> {
             let text = format!("set {name} for the new archive as a cluster parameter");
             Task::shown_by(format!("parameter:{name}"), text, Evidence::Parameter(name.clone()))
         }));
-        tasks.extend(slots::synchronization_task(host)?);
-        steps::warn_of_unlogged_tables(&host.superuser_login()?)?;
         // Commands that are refused already must not run.
         if findings.errors.len() == errors {
             losses.extend(archive_trial::run(host, &replacement, &args.accept)?);
@@ -295,7 +293,7 @@ fn forgotten(problem: Problem) -> Loss {
     }
 }
 
-pub fn check_obstacles(findings: &mut Findings, session: &mut Client) -> Result<()> {
+pub fn check_obstacles(findings: &mut Findings, host: &Host, session: &mut Client) -> Result<()> {
     for name in sql::Configuration::read(session).pending_restart().map_err(anyhow::Error::msg)? {
         findings.error(
             format!("parameter \"{name}\" waits for a restart"),
@@ -306,7 +304,7 @@ pub fn check_obstacles(findings: &mut Findings, session: &mut Client) -> Result<
         .query(OBSTACLES, &[&MANUAL])?
         .iter()
         .for_each(|row| findings.error(row.get::<_, &str>(0), row.get::<_, &str>(1)));
-    slots::check(findings, session)
+    slots::check(findings, host, session)
 }
 
 /// Requires that all members are present and current. Returns a session on the leader, and the leader's view.

@@ -125,7 +125,7 @@ impl Session<'_> {
         let (mut findings, mut losses) = (Findings::default(), Vec::new());
         let (mut client, view) =
             preflight::check_cluster(&mut findings, &mut losses, host, self.journal.plan()?.held_back)?;
-        preflight::check_obstacles(&mut findings, &mut host.superuser_session("biha_db")?)?;
+        preflight::check_obstacles(&mut findings, host, &mut host.superuser_session("biha_db")?)?;
         let inventory = Inventory::of_old_server(host)?;
         losses.extend(inventory.losses(host.id));
         for journal in self.peers.all().into_values().filter_map(|peer| peer.journal) {
@@ -221,6 +221,7 @@ impl Session<'_> {
         }
         pause_point(&host.pgdata, "upgrade_linked");
         let bundle = bundle::pack(host)?;
+        host.keep_unlogged()?;
         host.sync()?;
         report::set("bundle_bytes", bundle.bytes);
         self.journal.bundle = Some(bundle);
@@ -311,6 +312,10 @@ impl Session<'_> {
         self.verify()?;
         if self.journal.plan()?.held_back == Some(host.id) {
             slots::drop_old_copies(&host.pgdata, &copies)?;
+            slots::drop_old_copies(
+                &host.pgdata,
+                &Vec::from_iter(slots::copied(host)?.iter().map(String::as_str)),
+            )?;
         }
         self.journal.bundle = Some(bundle);
         Ok(Stage::Prepared)

@@ -9,6 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
+use biha_core::Requirement;
 use tokio_postgres::error::SqlState;
 
 use self::readiness::{ready_soonest, to_receive, to_replay};
@@ -180,6 +181,19 @@ fn warn_of_differences(login: &Login, client: &mut Client, leader: &NodeView, ta
     }
 }
 
+const UNLOGGED_ADVICE: &str = "To keep the rows of such a table, run ALTER TABLE ... SET LOGGED first.";
+
+/// For the dry run of a command that changes the leader, if it does not show all requirements.
+pub fn warn_of_unlogged_tables(client: &mut Client, view: &ClusterView) -> Result<()> {
+    const QUERY: &str = "SELECT value FROM biha.set_leader($1, dry_run => true) WHERE requirement = $2";
+    let Some(other) = view.nodes.iter().find(|node| Some(node.id) != view.leader) else { return Ok(()) };
+    let name = Requirement::UNLOGGED_TABLES;
+    if let Some(row) = client.query_opt(QUERY, &[&other.id, &name]).map_err(|e| refused(describe(&e)))? {
+        ui::warn(&format!("{name}: {}", row.get::<_, String>(0)), UNLOGGED_ADVICE);
+    }
+    Ok(())
+}
+
 /// Shows what making this node the leader needs, and fails if something is missing. Version 0.1.0 cannot tell.
 fn show_requirements(client: &mut Client, id: i32) -> Result<()> {
     const QUERY: &str =
@@ -191,6 +205,10 @@ fn show_requirements(client: &mut Client, id: i32) -> Result<()> {
     let mut all = true;
     for row in &rows {
         let (requirement, value, fulfilled): (String, String, bool) = (row.get(0), row.get(1), row.get(2));
+        if requirement == Requirement::UNLOGGED_TABLES {
+            ui::warn(&format!("{requirement}: {value}"), UNLOGGED_ADVICE);
+            continue;
+        }
         ui::result(&format!("{}  {requirement}: {value}", if fulfilled { "yes" } else { "no " }));
         all &= fulfilled;
     }

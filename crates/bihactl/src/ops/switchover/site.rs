@@ -69,7 +69,7 @@ pub fn give_votes(
         numbers(&old)
     ));
     if dry_run {
-        return Ok(());
+        return super::warn_of_unlogged_tables(client, before);
     }
     let start = Instant::now();
     client.change("SELECT biha.set_voting_site($1)", &[&site]).map_err(|e| refused(describe(&e)))?;

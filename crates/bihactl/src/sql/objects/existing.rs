@@ -7,9 +7,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use tokio_postgres::Row;
 
-use super::{at, superuser_session};
-use crate::sql::{Client, Login, server_error};
-use crate::{interrupt, ui};
+use crate::sql::{Client, server_error};
 
 /// What only the running server knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -76,27 +74,4 @@ pub fn databases(client: &mut Client) -> Result<Vec<String>> {
         "SELECT datname::text FROM pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY oid";
     // A name that is not valid UTF-8 cannot be read, and is left out.
     Ok(all(client, query)?.iter().filter_map(|row| row.try_get(0).ok()).collect())
-}
-
-/// Databases that have unlogged tables, with their number.
-pub fn unlogged_tables(login: &Login) -> Result<Vec<(String, i64)>> {
-    let mut found = Vec::new();
-    let databases = databases(&mut superuser_session(login)?)?;
-    for database in ui::with_progress("looking for unlogged tables", "databases", databases) {
-        let query = "SELECT count(*) FROM pg_class WHERE relpersistence = 'u' AND relkind IN ('r', 'm')";
-        let count = superuser_session(&at(login, &database))
-            .and_then(|mut client| Ok(one(&mut client, query)?.try_get(0)?));
-        match count {
-            Ok(0) => {}
-            Ok(count) => found.push((database, count)),
-            Err(error) => {
-                interrupt::check()?;
-                ui::warn(
-                    &format!("could not look for unlogged tables in database \"{database}\": {error:#}"),
-                    "If it has any, they are empty after each restart.",
-                );
-            }
-        }
-    }
-    Ok(found)
 }

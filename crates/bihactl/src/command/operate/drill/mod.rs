@@ -53,6 +53,7 @@ pub fn run(args: &Drill) -> Result<()> {
         "the drill switches over to node {}; each switchover ends the old leader's sessions",
         ids.join(", then to node ")
     ));
+    switchover::warn_of_unlogged_tables(&mut login.connect()?, &view)?;
     if args.dry_run {
         return Ok(());
     }
