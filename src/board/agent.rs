@@ -40,6 +40,9 @@ pub struct AgentWords {
     pub archived_timeline: AtomicU32,
     /// On a follower: the consumers of the leader's replication slots could not continue here.
     pub lacks_slots: AtomicBool,
+    /// On a follower: one more than the oldest full transaction ID whose catalog rows the copies of logical slots need. It is 1 if they
+    /// need none, and 0 if that is not known yet.
+    pub needed_catalog_rows: AtomicU64,
     /// On a leader: a replication slot of a consumer outside of the cluster is in use.
     pub has_consumers: AtomicBool,
     /// The number of WAL senders whose clients are not members.

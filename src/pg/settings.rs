@@ -52,7 +52,7 @@ pub fn set_at_start(name: &CStr, value: &str) {
     override_by(name, value, pg_sys::GucContext::PGC_POSTMASTER);
 }
 
-/// Sets a setting that users can only read. Called in `_PG_init` of the postmaster.
+/// Sets a setting that users can only read.
 pub fn set_read_only(name: &CStr, value: &str) {
     override_by(name, value, pg_sys::GucContext::PGC_INTERNAL);
 }
@@ -136,6 +136,13 @@ pub fn is_from_command_line(name: &CStr) -> bool {
     // SAFETY: the pointer is null, or leads to a record that stays valid until a setting is defined.
     let setting = unsafe { compat::find_setting(name).as_ref() };
     setting.is_some_and(|setting| setting.source == pg_sys::GucSource::PGC_S_ARGV)
+}
+
+/// Whether nobody has set this setting, not even to its default value.
+pub fn is_unset(name: &CStr) -> bool {
+    // SAFETY: the pointer is null, or leads to a record that stays valid until a setting is defined.
+    let setting = unsafe { compat::find_setting(name).as_ref() };
+    setting.is_some_and(|setting| setting.source == pg_sys::GucSource::PGC_S_DEFAULT)
 }
 
 /// Whether this setting has a value that was chosen for the session's role or by its client.

@@ -88,12 +88,9 @@ pub fn persistent_logical() -> Vec<Logical> {
     persistent_logical_where(|_| true)
 }
 
-/// The failover slots of a primary, or a standby's finished copies of them. There are none before version 17.
-pub fn failover() -> Vec<Logical> {
-    let is_standby = recovery::in_progress();
-    persistent_logical_where(|data| {
-        compat::is_failover_slot(data) && !(is_standby && compat::slot_is_of_a_primary(data))
-    })
+/// The finished copies that PostgreSQL has made of a primary's failover slots. There are none before version 17.
+pub fn synchronized() -> Vec<Logical> {
+    persistent_logical_where(is_synchronized)
 }
 
 fn persistent_logical_where(
@@ -114,6 +111,7 @@ fn persistent_logical_where(
                     catalog_xmin: data.catalog_xmin.into_inner(),
                     confirmed_flush: Lsn(data.confirmed_flush),
                     has_state: false,
+                    failover: Some(compat::is_failover_slot(data)),
                 },
             }
         })
@@ -287,6 +285,7 @@ pub fn copy_logical(leaders: &LogicalSlot, is_new: bool) -> Result<(), Diagnosti
             for (to, from) in data.plugin.data.iter_mut().zip(plugin.as_bytes()) {
                 *to = std::ffi::c_char::from_ne_bytes(from.to_ne_bytes());
             }
+            compat::set_failover(data, leaders.failover == Some(true));
             data.two_phase = leaders.two_phase;
             data.two_phase_at = leaders.two_phase_at.0;
             data.restart_lsn = leaders.restart_lsn.0;

@@ -30,7 +30,7 @@ pub fn is_streaming() -> bool {
     state().streaming_process().is_some()
 }
 
-/// Makes the WAL receiver tell the leader at once which dead rows this standby needs, if `hot_standby_feedback` is on. It does so whenever it
+/// Makes the WAL receiver tell the leader at once which dead rows this standby needs. It does so whenever it
 /// reads its settings again.
 pub fn send_feedback() {
     if let Some(pid) = state().streaming_process() {

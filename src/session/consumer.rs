@@ -5,6 +5,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use biha_core::wal::{Flushed, SegmentSize};
 use biha_core::{Diagnostic, Lsn, Millis, NodeId, Timeline};
@@ -13,13 +14,17 @@ use pgrx::{PgLogLevel, PgSqlErrorCode, log, warning};
 
 use crate::board::{self, Status};
 use crate::files::referee;
+use crate::pg::intercept::sql_decoding;
 use crate::pg::intercept::wal_stream::{self, Policy};
 use crate::pg::report::ToPostgres;
-use crate::pg::{clock, recovery, settings, slots as pg_slots, wal_page, walreceiver, xlog};
+use crate::pg::{clock, recovery, settings, slots as pg_slots, wait, wal_page, walreceiver, xlog};
 use crate::wal::{history, slots};
 
 /// A consumer that has waited for so many ms is reported in the log.
 const LOG_WAIT_AFTER: Millis = 10_000;
+
+/// Pause between two polls of the members' positions.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Says whether the server is shutting down.
 static IS_ENDING: OnceCell<fn() -> bool> = OnceCell::new();
@@ -39,6 +44,16 @@ thread_local! {
 /// Called once, in `_PG_init` of a configured node.
 pub fn init(is_ending: fn() -> bool) {
     let _ = IS_ENDING.set(is_ending);
+    sql_decoding::install(await_safe);
+}
+
+/// Waits until a session that decodes through an SQL function may know of the changes whose WAL ends here. An interrupt raises an ERROR.
+fn await_safe(end: Lsn) {
+    while may_know(end) < end && !referee::is_referee() {
+        log_long_wait();
+        wait::latch(POLL_INTERVAL);
+        pgrx::check_for_interrupts();
+    }
 }
 
 /// To be called in the WAL sender of a physical consumer.

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::{fs, io};
 
 use biha_core::wal::SegmentSize;
-use biha_core::{HistoryEntry, Lsn, Position};
+use biha_core::{HistoryEntry, Lsn, MEMBER_WAL_LIMIT, Position};
 
 use super::{DIR, history};
-use crate::pg::xlog;
+use crate::pg::{settings, xlog};
 
 /// The start of the oldest segment from which on `pg_wal` has all WAL up to `end`, on the history of its timeline.
 pub fn begins_at(end: Position) -> io::Result<Lsn> {
@@ -19,6 +19,12 @@ pub fn begins_at(end: Position) -> io::Result<Lsn> {
 /// The oldest position that a slot may retain while the WAL ends at `end`. Missing files from there on are fetched from other members.
 pub fn limit(end: Lsn) -> Lsn {
     Lsn(end.0.saturating_sub(xlog::max_slot_wal_keep_size()))
+}
+
+/// The same for the members' slots, if biha enforces that limit because `max_slot_wal_keep_size` is not set. Otherwise 0.
+pub fn own_limit(end: Lsn) -> Lsn {
+    let is_enforced = settings::is_unset(c"max_slot_wal_keep_size");
+    Lsn(if is_enforced { end.0.saturating_sub(MEMBER_WAL_LIMIT) } else { 0 })
 }
 
 fn contiguous(

@@ -1,16 +1,17 @@
-//! The logical replication slots of consumers such as subscribers, on PostgreSQL 15 and 16: which of them this node has as good copies of
-//! the leader's, and the states of decoding that belong to them. Since version 17 PostgreSQL copies such slots itself.
+//! The logical replication slots of consumers such as subscribers: which of them this node has as good copies of the leader's, and the
+//! states of decoding that belong to them.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::SeqCst;
 use std::{fs, io};
 
-use biha_core::{DecodingState, LogicalSlots, Lsn, Timeline};
+use biha_core::{DecodingState, LogicalSlot, LogicalSlots, Lsn, Timeline};
 use biha_io::record::{self, Class, Record};
 
 use crate::board::{self, Status};
 use crate::files::paths;
 use crate::pg::slots::{self, Logical};
-use crate::pg::{compat, recovery, settings};
+use crate::pg::{compat, recovery, settings, xact};
 use crate::settings::{guc, keep_slots};
 use crate::wal::slots::{Kept, can_decode_from, leader_of};
 
@@ -23,32 +24,59 @@ pub type Good = BTreeMap<String, Timeline>;
 const GOOD: Record<Good> =
     Record::with_format(paths::LOGICAL_SLOTS, Class::Evidence, encode_good, decode_good);
 
-/// Whether this node keeps copies of the leader's logical slots: it must be able to decode, and ask its leader to keep the dead rows of the
-/// catalog for it.
+fn is_set(name: &std::ffi::CStr, value: &str) -> bool {
+    settings::get(name).as_deref() == Some(value)
+}
+
+/// Whether this node can keep copies of the leader's logical slots: it must be able to decode, and to ask its leader to keep the dead rows
+/// of the catalog for it.
 pub fn are_kept() -> bool {
-    let is = |name, value| settings::get(name).as_deref() == Some(value);
-    !compat::HAS_FAILOVER_SLOTS
-        && slots::can_decode()
-        && is(c"hot_standby_feedback", "on")
-        && !is(c"wal_receiver_status_interval", "0")
+    slots::can_decode() && !is_set(c"wal_receiver_status_interval", "0")
 }
 
 /// Whether PostgreSQL copies the leader's failover slots to this node while it follows.
-fn are_synchronized() -> bool {
-    let is = |name, value| settings::get(name).as_deref() == Some(value);
+pub fn are_synchronized() -> bool {
     compat::HAS_FAILOVER_SLOTS
         && slots::can_decode()
-        && is(c"hot_standby_feedback", "on")
-        && is(c"sync_replication_slots", "on")
+        && is_set(c"hot_standby_feedback", "on")
+        && is_set(c"sync_replication_slots", "on")
+}
+
+fn is_synchronized(slot: &LogicalSlot) -> bool {
+    slot.failover != Some(false) && are_synchronized()
+}
+
+/// Whether biha copies this slot of the leader.
+pub fn is_copied(slot: &LogicalSlot) -> bool {
+    let has_states = slot.failover.is_some() || !compat::HAS_FAILOVER_SLOTS;
+    has_states && are_kept() && keep_slots::names(&slot.name) && !is_synchronized(slot)
+}
+
+/// Whether biha or PostgreSQL copies this slot of the leader.
+pub fn has_copies(slot: &LogicalSlot) -> bool {
+    is_copied(slot) || is_synchronized(slot)
+}
+
+/// Has the WAL receiver ask for the dead rows of the catalog that these slots need. Returns whether that is a change.
+pub fn ask_for_rows<'a>(copies: impl Iterator<Item = &'a LogicalSlot>) -> bool {
+    let next = xact::next_full_id();
+    // A slot's ID may be slightly ahead of replay.
+    let full_id = |id: u32| next.saturating_add_signed(id.wrapping_sub(next as u32).cast_signed().into());
+    let oldest = copies.map(|slot| full_id(slot.catalog_xmin)).min().unwrap_or(0);
+    board::agent().needed_catalog_rows.swap(oldest + 1, SeqCst) != oldest + 1
+}
+
+/// What [`ask_for_rows`] has found, as a [`Policy`](crate::pg::intercept::catalog_feedback::Policy).
+pub fn needed_rows() -> Option<u64> {
+    board::agent().needed_catalog_rows.load(SeqCst).checked_sub(1)
 }
 
 /// The state of the logical slots that this node keeps, or that PostgreSQL copies to it.
 pub(super) fn kept(status: &Status) -> Vec<Kept> {
-    let is_synchronized = are_synchronized();
-    if !is_synchronized && !are_kept() {
+    if !slots::can_decode() {
         return Vec::new();
     }
-    let own = if is_synchronized { slots::failover() } else { slots::persistent_logical() };
+    let own = slots::persistent_logical();
     let is_usable = |slot: &slots::SlotState| !slot.lost && slot.restart.is_some_and(can_decode_from);
     if !recovery::in_progress() {
         let kept = |Logical { slot, .. }| Kept {
@@ -57,22 +85,20 @@ pub(super) fn kept(status: &Status) -> Vec<Kept> {
         };
         return own.into_iter().map(kept).collect();
     }
-    let good = read_good().unwrap_or_default();
-    let is_good = |name: &str| is_synchronized || good.get(name) == Some(&status.term.0);
-    let wanted = told(status).unwrap_or_default().slots.into_iter();
-    wanted
-        .filter(|slot| is_synchronized || keep_slots::names(&slot.name))
-        .map(|leaders| {
-            let copy = own.iter().map(|own| &own.slot).find(|copy| copy.name == leaders.name);
-            let kept = kept_as(&leaders.name, is_good(&leaders.name) && copy.is_some_and(is_usable), copy);
-            // A slot of the same name that a user has made on this standby never becomes a copy.
-            let is_users = compat::STANDBYS_DECODE
-                && !is_synchronized
-                && copy.is_some()
-                && !good.contains_key(&leaders.name);
-            Kept { lacking: kept.lacking && !is_users, ..kept }
-        })
-        .collect()
+    let (good, synchronized) = (read_good().unwrap_or_default(), slots::synchronized());
+    let describe = |leaders: LogicalSlot| {
+        let name = &leaders.name;
+        if is_synchronized(&leaders) {
+            let copy = synchronized.iter().map(|own| &own.slot).find(|copy| copy.name == *name);
+            return kept_as(name, copy.is_some_and(is_usable), copy);
+        }
+        let copy = own.iter().map(|own| &own.slot).find(|copy| copy.name == *name);
+        let kept = kept_as(name, good.get(name) == Some(&status.term.0) && copy.is_some_and(is_usable), copy);
+        // A slot of the same name that a user has made on this standby never becomes a copy.
+        let is_users = compat::STANDBYS_DECODE && copy.is_some() && !good.contains_key(name);
+        Kept { lacking: kept.lacking && !is_users, ..kept }
+    };
+    told(status).unwrap_or_default().slots.into_iter().filter(has_copies).map(describe).collect()
 }
 
 fn kept_as(name: &str, ready: bool, slot: Option<&slots::SlotState>) -> Kept {

@@ -24,7 +24,7 @@ pub struct LeaderWal {
     pub archived: Option<(Timeline, u64)>,
     /// The physical replication slots that somebody has made on the leader.
     pub slots: Vec<KeptSlot>,
-    /// Its logical ones. Where PostgreSQL copies them itself, only the failover slots are listed, without states.
+    /// Its logical ones.
     pub logical: LogicalSlots,
     /// The place of this message among those that list all slots; `None` from a release that sends only the first message.
     #[serde(skip)]
@@ -112,6 +112,24 @@ pub struct LogicalSlot {
     pub confirmed_flush: Lsn,
     /// Decoding begins with a saved state. Only a slot whose consumer has not got far needs none.
     pub has_state: bool,
+    /// Whether it is a failover slot, which PostgreSQL 17 and later can copy. `None` from version 0.7.0, which there lists only such
+    /// slots, and without their states.
+    #[serde(skip)]
+    pub failover: Option<bool>,
+}
+
+impl LogicalSlots {
+    /// The values of [`LogicalSlot::failover`], which are encoded separately.
+    pub fn failover_flags(&self) -> Vec<bool> {
+        self.slots.iter().map_while(|slot| slot.failover).collect()
+    }
+
+    /// Undoes [`LogicalSlots::failover_flags`].
+    pub fn set_failover_flags(&mut self, flags: Vec<bool>) {
+        for (slot, flag) in self.slots.iter_mut().zip(flags) {
+            slot.failover = Some(flag);
+        }
+    }
 }
 
 /// A state of decoding that PostgreSQL has saved.
@@ -204,6 +222,7 @@ mod tests {
             catalog_xmin: 3,
             confirmed_flush: Lsn(1),
             has_state: true,
+            failover: Some(false),
         }
     }
 

@@ -129,6 +129,12 @@ pub fn first_node(now: &ServerSettings, checksums: bool, wanted: &Wanted<'_>) ->
     conf
 }
 
+/// Removes the limit on all slots from the settings of a converted server, because its own slots have had none. biha then limits only the
+/// members' slots.
+pub fn keep_slots_unlimited(conf: &mut BihaConf) {
+    conf.unset(WAL_LIMIT.0);
+}
+
 /// Decides the settings of a further node: the leader's, with its own identity. `libraries` are those that
 /// this node's own server had, where it had any.
 pub fn further_node(leader: &BihaConf, libraries: Option<&str>, wanted: &Wanted<'_>) -> BihaConf {

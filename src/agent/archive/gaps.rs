@@ -145,7 +145,8 @@ impl Gaps {
 
     /// Takes the step of the first segment, together with the next segments that have the same step.
     fn decide(&mut self, verdict: ArchivedCopy) {
-        let (record, limit) = (backups::record(), kept::limit(xlog::inserted()));
+        let (record, limit) =
+            (backups::record(), kept::limit(xlog::inserted()).max(kept::own_limit(xlog::inserted())));
         let mut steps = self.missing.iter().map(|(number, (name, members))| {
             let (is_accepted, is_beyond_limit) =
                 (record.is_gap_accepted(name), xlog::segment_size().start(*number) < limit);

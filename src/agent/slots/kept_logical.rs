@@ -1,9 +1,9 @@
 //! Logical replication slots: those of subscribers, and of other consumers of logical decoding.
 //!
-//! On PostgreSQL 15 and 16 such a consumer finds its slot on each leader, as on later versions, where PostgreSQL sees to that itself. The
-//! leader tells the others its slots as they are. A follower copies them, with the states of decoding that PostgreSQL has saved:
-//! without its state a consumer could miss transactions that committed beside a long one. A copy is good once the leader keeps
-//! the dead rows of the catalog for this node (`hot_standby_feedback`).
+//! Such a consumer finds its slot on each leader. The leader tells the others its slots as they are. A follower copies them, with the
+//! states of decoding that PostgreSQL has saved: without its state a consumer could miss transactions that committed beside a long one.
+//! A copy is good once the leader keeps the dead rows of the catalog for this node. With `sync_replication_slots`, PostgreSQL copies the
+//! failover slots instead.
 //!
 //! **Architecture invariant:** a copy has only positions that a leader's slot has had, so it is never ahead of its consumer. What is not good is
 //! dropped before a promotion. Otherwise a consumer would miss changes, or get wrong ones, and nobody would know.
@@ -24,8 +24,8 @@ use crate::files::state_files;
 use crate::pg::report::ToPostgres;
 use crate::pg::slots::{self, Logical, SlotState};
 use crate::pg::{compat, recovery, status, wait, walreceiver, xlog};
+use crate::settings::guc;
 use crate::settings::log_level::AGENT;
-use crate::settings::{guc, keep_slots};
 use crate::wal::logical_slots::{self as files, Good};
 use crate::wal::{end, kept};
 
@@ -48,13 +48,6 @@ pub struct KeptLogicalSlots {
 impl KeptLogicalSlots {
     /// On a leader, once a second. Returns what the other members are to know; `None` as long as that is not certain.
     pub fn lead(&mut self, status: &Status) -> Option<LogicalSlots> {
-        if compat::HAS_FAILOVER_SLOTS {
-            let usable = slots::failover().into_iter().filter(|own| !own.slot.lost);
-            return Some(LogicalSlots {
-                slots: usable.map(|own| own.decoding).collect(),
-                ..LogicalSlots::default()
-            });
-        }
         match own_slots(status) {
             Ok(slots) => self.told = slots.or(self.told.take()),
             Err(error) => warning!("could not read the logical replication slots: {error}"),
@@ -64,19 +57,21 @@ impl KeptLogicalSlots {
 
     /// On a follower, once a second.
     pub fn follow(&mut self, status: &Status) {
-        if !files::are_kept()
-            && let Some(replayed) = recovery::replayed()
-        {
-            drop_overtaken(replayed);
+        if let Some(replayed) = recovery::replayed() {
+            if !files::are_kept() {
+                drop_overtaken(replayed);
+            } else if files::are_synchronized() {
+                // Such a slot would prevent PostgreSQL's copy.
+                drop_all(find_of_earlier_timelines(replayed));
+            }
         }
         // Before sessions are let in, the replay drops databases without a lock, and this process could hold a slot of one.
         if !recovery::accepts_sessions() {
             return;
         }
         let result = if is_cascaded(status) {
+            ask_for_rows(&[], &Good::new());
             self.drop_copies()
-        } else if compat::HAS_FAILOVER_SLOTS {
-            Ok(())
         } else {
             self.copy(status)
         };
@@ -86,11 +81,8 @@ impl KeptLogicalSlots {
     }
 
     fn drop_copies(&mut self) -> io::Result<()> {
-        let copies: Vec<String> = if compat::HAS_FAILOVER_SLOTS {
-            slots::failover().into_iter().map(|copy| copy.slot.name).collect()
-        } else {
-            files::read_good()?.into_keys().collect()
-        };
+        let mut copies: Vec<String> = files::read_good()?.into_keys().collect();
+        copies.extend(slots::synchronized().into_iter().map(|copy| copy.slot.name));
         let is_unused_copy =
             |slot: &&SlotState| slot.user.is_none() && !slot.lost && copies.contains(&slot.name);
         for SlotState { name, .. } in slots::logical().iter().filter(is_unused_copy) {
@@ -113,6 +105,12 @@ impl KeptLogicalSlots {
         }
         let own = slots::persistent_logical();
         let mut good = files::read_good()?;
+        if !files::are_synchronized() {
+            adopt_synchronized(&mut good)?;
+        }
+        let wanted: Vec<LogicalSlot> =
+            told.slots.iter().filter(|slot| files::is_copied(slot)).cloned().collect();
+        ask_for_rows(&wanted, &good);
         if own.is_empty() && told.slots.is_empty() && good.is_empty() {
             return Ok(());
         }
@@ -120,7 +118,15 @@ impl KeptLogicalSlots {
             told.rows_kept.iter().find(|(id, _)| *id == status.node).map(|(_, xmin)| *xmin)
         };
         // This is done at once, however far behind this node is: it may have been away until the leader kept nothing for it.
-        let doubtful = doubtful(&own, &good, timeline, rows_kept(&told));
+        let mut doubtful = doubtful(&own, &good, timeline, rows_kept(&told));
+        if compat::STANDBYS_DECODE {
+            // A copy from a former leader would otherwise retain WAL for a slot that was dropped while this node was away.
+            let is_gone = |name: &String| {
+                good.get(name).is_some_and(|good_on| ![0, timeline].contains(good_on))
+                    && told.slots.iter().all(|slot| slot.name != *name)
+            };
+            doubtful.extend(files::read_copies()?.into_iter().filter(is_gone));
+        }
         if !doubtful.is_empty() {
             good.extend(doubtful.into_iter().map(|name| (name, 0)));
             files::write_good(&good)?;
@@ -131,7 +137,7 @@ impl KeptLogicalSlots {
             self.heard = None;
             return Ok(());
         }
-        if files::are_kept()
+        if !wanted.is_empty()
             && !own.is_empty()
             && rows_kept(&told).is_none()
             && !status.wal_sources.contains_key(&status.node)
@@ -146,16 +152,17 @@ impl KeptLogicalSlots {
             return Ok(());
         }
         let rows_kept = rows_kept(&heard);
-        let LogicalSlots { slots: mut wanted, states, rewritten, .. } = heard;
-        wanted.retain(|slot| files::are_kept() && keep_slots::names(&slot.name));
+        let LogicalSlots { slots: mut copied, states, rewritten, .. } = heard;
+        copied.retain(files::is_copied);
         let here = Here { timeline, oldest: kept::begins_at(replayed)?, rewritten, rows_kept };
-        for step in steps(&wanted, &own, &good, &states, here)
+        for step in steps(&copied, &own, &good, &states, here)
             .into_iter()
             .take_while(|_| !board::orders::is_pending())
         {
             let result = carry_out(step, &states, &mut good, timeline);
             self.report(step.name(), result);
         }
+        ask_for_rows(&wanted, &good);
         // What is said of slots that are gone is forgotten.
         let there = slots::logical();
         let left: Good = good
@@ -179,6 +186,28 @@ impl KeptLogicalSlots {
             Err(_) => {}
         }
     }
+}
+
+/// Only the copies of the leader's slots ask for rows. Nothing would advance a slot that the leader lacks.
+fn ask_for_rows(wanted: &[LogicalSlot], good: &Good) {
+    let own = slots::persistent_logical();
+    let is_copy = |own: &&Logical| {
+        let name = &own.slot.name;
+        let is_known = !compat::STANDBYS_DECODE || good.contains_key(name);
+        is_known && !own.slot.lost && wanted.iter().any(|slot| slot.name == *name)
+    };
+    if files::ask_for_rows(own.iter().filter(is_copy).map(|own| &own.decoding)) {
+        walreceiver::send_feedback();
+    }
+}
+
+/// Takes over the copies that PostgreSQL has made while `sync_replication_slots` was on.
+fn adopt_synchronized(good: &mut Good) -> io::Result<()> {
+    let count = good.len();
+    for copy in slots::synchronized() {
+        good.entry(copy.slot.name).or_insert(0);
+    }
+    if good.len() == count { Ok(()) } else { files::write_good(good) }
 }
 
 /// Whether this node cannot lead and streams from a follower. Its copies would stop advancing, while its feedback would still carry their
@@ -418,8 +447,16 @@ fn carry_out(
 /// rows of the catalog with which their WAL is decoded. If this node led, it would decode wrongly, or crash. Returns whether none is left
 /// to be dropped.
 fn drop_overtaken(end: Position) -> bool {
-    match find_overtaken(end) {
-        Ok(overtaken) => overtaken.iter().filter(|slot| !drop_logical(slot)).count() == 0,
+    let unfinished = files::read_good()
+        .map_err(Diagnostic::of)
+        .map(|good| slots::logical().into_iter().filter(|slot| good.get(&slot.name) == Some(&0)).collect());
+    let are_unfinished_gone = drop_all(unfinished);
+    drop_all(find_of_earlier_timelines(end)) && are_unfinished_gone
+}
+
+fn drop_all(found: Result<Vec<SlotState>, Diagnostic>) -> bool {
+    match found {
+        Ok(slots) => slots.iter().filter(|slot| !drop_logical(slot)).count() == 0,
         Err(text) => {
             warning!("could not find out whether logical replication slots are still valid: {text}");
             false
@@ -427,20 +464,17 @@ fn drop_overtaken(end: Position) -> bool {
     }
 }
 
-fn find_overtaken(end: Position) -> Result<Vec<SlotState>, Diagnostic> {
-    let good = files::read_good().map_err(Diagnostic::of)?;
-    let is_copy_in_the_making = |slot: &SlotState| good.get(&slot.name) == Some(&0);
-    let mut overtaken: Vec<_> = slots::logical().into_iter().filter(is_copy_in_the_making).collect();
-    let suspects: Vec<_> =
-        slots::of_a_primary().into_iter().filter(|slot| !is_copy_in_the_making(slot)).collect();
+fn find_of_earlier_timelines(end: Position) -> Result<Vec<SlotState>, Diagnostic> {
+    let mut suspects = slots::of_a_primary();
     if !suspects.is_empty() {
+        let good = files::read_good().map_err(Diagnostic::of)?;
         let state = state_files::load_state(status::system_identifier()).map_err(Diagnostic::of)?;
-        overtaken.extend(suspects.into_iter().filter(|slot| match good.get(&slot.name) {
-            Some(timeline) => *timeline != end.timeline,
+        suspects.retain(|slot| match good.get(&slot.name) {
+            Some(timeline) => ![0, end.timeline].contains(timeline),
             None => is_overtaken(slot.restart, &state.timelines, guc::node_id(), end),
-        }));
+        });
     }
-    Ok(overtaken)
+    Ok(suspects)
 }
 
 /// Does the same before a promotion, because consumers may connect as soon as the server accepts writes.
@@ -464,8 +498,9 @@ pub fn prepare_promotion() {
 fn warn_of_missing(end: Position) {
     let Some(told) = board::leader_wal::told().filter(|told| told.term.0 == end.timeline) else { return };
     let own = slots::logical();
-    let is_missing = |name: &String| keep_slots::names(name) && own.iter().all(|slot| slot.name != *name);
-    for slot in told.wal.logical.slots.iter().filter(|slot| is_missing(&slot.name)) {
+    let is_missing =
+        |slot: &&LogicalSlot| files::is_copied(slot) && own.iter().all(|own| own.name != slot.name);
+    for slot in told.wal.logical.slots.iter().filter(is_missing) {
         warn_of_end(
             &slot.name,
             format!(
@@ -530,6 +565,7 @@ mod tests {
             catalog_xmin,
             confirmed_flush: Lsn(restart + 50),
             has_state: true,
+            failover: Some(false),
         }
     }
 

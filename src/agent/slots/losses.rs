@@ -10,8 +10,7 @@ use pgrx::warning;
 use crate::agent::owed_wal::DownloadResult;
 use crate::board::{self, Status};
 use crate::pg::slots::{self, SlotState};
-use crate::pg::{compat, recovery, xlog};
-use crate::settings::keep_slots;
+use crate::pg::{recovery, xlog};
 use crate::wal::slots::{made_by_users, read_copies};
 use crate::wal::{logical_slots, saved_slots};
 
@@ -83,14 +82,13 @@ fn is_copy(SlotState { name, .. }: &SlotState) -> bool {
         && (read_copies().is_ok_and(|copies| copies.contains(name))
             || logical_slots::are_kept()
                 && logical_slots::read_good().is_ok_and(|good| good.contains_key(name))
-            || slots::failover().iter().any(|copy| copy.slot.name == *name))
+            || slots::synchronized().iter().any(|copy| copy.slot.name == *name))
 }
 
 /// Reports a slot that this node has lost, unless the consumer can continue with the leader's copy of it.
 pub fn report_unless_on_leader(name: &str, fate: SlotFate) {
-    let is_copied = compat::HAS_FAILOVER_SLOTS || logical_slots::are_kept() && keep_slots::names(name);
-    let told = board::status().as_ref().and_then(logical_slots::told);
-    if !(is_copied && told.is_some_and(|told| told.slots.iter().any(|slot| slot.name == name))) {
+    let told = board::status().as_ref().and_then(logical_slots::told).unwrap_or_default();
+    if !told.slots.iter().any(|slot| slot.name == name && logical_slots::has_copies(slot)) {
         report(name, fate);
     }
 }

@@ -72,6 +72,9 @@ impl MemberSlots {
         if !follows {
             self.release_rows_of_others(status);
         }
+        if let Some(end) = position(status, status.node) {
+            enforce_limit(status, kept::own_limit(end.lsn));
+        }
     }
 
     /// A member that receives WAL from another one than this leader asks that one to keep dead rows, and that one asks the leader.
@@ -116,6 +119,23 @@ pub fn release_rows(is_wanted: impl Fn(&str) -> bool) {
     for slot in slots::keeping_rows().iter().filter(|slot| slot.user.is_none() && is_wanted(&slot.name)) {
         if let Err(text) = slots::release_rows(&slot.name) {
             warning!("replication slot \"{}\" holds up vacuum: {text}", slot.name);
+        }
+    }
+}
+
+/// Releases the WAL before `limit` that is retained for absent members. Such a member is re-cloned unless the archive has that WAL.
+fn enforce_limit(status: &Status, limit: Lsn) {
+    for slot in slots::list() {
+        let is_beyond = slot.user.is_none() && slot.restart.is_some_and(|restart| restart < limit);
+        if !is_beyond || NodeId::from_server_name(&slot.name).is_none() {
+            continue;
+        }
+        if was_given_up(status, &slot.name) {
+            drop_slot(&slot);
+        } else if let Err(text) = slots::advance(&slot.name, limit) {
+            warning!("could not advance replication slot \"{}\": {text}", slot.name);
+        } else {
+            release_rows(|name| name == slot.name);
         }
     }
 }
@@ -202,6 +222,7 @@ fn keep_for_archive(slot: &SlotState, needed: Option<Lsn>) -> bool {
     }
     let moved = kept::begins_at(replayed).map_err(Diagnostic::of).and_then(|oldest| {
         let from = if needed >= kept::limit(replayed.lsn) { needed } else { needed.max(oldest) };
+        let from = from.max(kept::own_limit(replayed.lsn));
         if from < restart { slots::move_to(&slot.name, from).map(|()| true) } else { Ok(false) }
     });
     moved.unwrap_or_else(|text| {

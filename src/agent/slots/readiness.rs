@@ -15,7 +15,7 @@ pub fn reset() {
     let has_consumers = board::leader_wal::told().is_some_and(has_slots)
         || slots::read_copies().is_ok_and(|copies| !copies.is_empty())
         || logical_slots::read_good().is_ok_and(|good| !good.is_empty())
-        || recovery::is_consistent() && !pg_slots::failover().is_empty();
+        || recovery::is_consistent() && !pg_slots::synchronized().is_empty();
     set(has_consumers);
 }
 

@@ -80,6 +80,8 @@ const LEVEL_ORIGIN: u16 = 31;
 const VOTE_TRANSFER_IN: u16 = 32;
 /// Field of [`Settings::former_voters`].
 const FORMER_VOTERS: u16 = 33;
+/// Field of [`LogicalSlot::failover`](crate::LogicalSlot::failover), for all slots of a message.
+const FAILOVER_FLAGS: u16 = 34;
 
 /// Encoded values by their numbers. A field that has its default value is left out.
 #[derive(Default, Serialize, Deserialize)]
@@ -169,7 +171,9 @@ impl Fields {
             Message::Forward { command: Command::SetLeaderWithDrain(_, drain), .. } => {
                 none.with(DRAIN, &Some(*drain))
             }
-            Message::LeaderWal(wal) => none.with(PAGE, &wal.page),
+            Message::LeaderWal(wal) => {
+                none.with(PAGE, &wal.page)?.with(FAILOVER_FLAGS, &wal.logical.failover_flags())
+            }
             Message::Secrets(secrets) => none.with(SECRETS, &Some(secrets)),
             Message::Health(report) => none.with(HEALTH, &Some(report)),
             _ => Ok(none),
@@ -221,7 +225,10 @@ impl Fields {
                 let max_loss: Option<_> = self.take(SET_MAX_LOSS)?;
                 settings.extend(max_loss.map(|(max_loss, when)| Setting::MaxLoss(max_loss, when)));
             }
-            Message::LeaderWal(wal) => wal.page = self.take(PAGE)?,
+            Message::LeaderWal(wal) => {
+                wal.page = self.take(PAGE)?;
+                wal.logical.set_failover_flags(self.take(FAILOVER_FLAGS)?);
+            }
             Message::ForwardReply { .. } => {
                 if let Some(secrets) = self.take(SECRETS)? {
                     *message = Message::Secrets(secrets);

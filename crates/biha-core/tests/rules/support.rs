@@ -284,6 +284,7 @@ impl Numbers {
                 catalog_xmin: self.small(),
                 confirmed_flush: Lsn(self.n()),
                 has_state: true,
+                failover: None,
             }],
             states: vec![DecodingState { lsn: Lsn(self.n()), content: vec![1, 2, 3] }],
             rewritten: Lsn(self.n()),

@@ -1,6 +1,6 @@
 //! Replication slots that retain too much, or have lost WAL.
 
-use biha_core::NodeId;
+use biha_core::{MEMBER_WAL_LIMIT, NodeId};
 use serde::Deserialize;
 
 use super::server::{Answer, Subject};
@@ -18,7 +18,8 @@ const SLOTS: &str = "\
 SELECT slot_name AS name, active, wal_status, safe_wal_size AS safe,
        coalesce(pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())
                                      ELSE pg_current_wal_lsn() END, restart_lsn), 0)::bigint AS kept,
-       coalesce((to_jsonb(s) ->> 'synced')::bool, false) AS is_copy, age(xmin) AS xmin_age, age(catalog_xmin) AS catalog_xmin_age
+       coalesce((to_jsonb(s) ->> 'synced')::bool, false) AS is_copy, age(xmin) AS xmin_age, age(catalog_xmin) AS catalog_xmin_age,
+       (SELECT source = 'default' FROM pg_settings WHERE name = 'max_slot_wal_keep_size') AS is_limit_unset
 FROM pg_replication_slots s
 WHERE NOT temporary
 ORDER BY slot_name";
@@ -33,6 +34,8 @@ struct Slot {
     wal_status: Option<String>,
     /// Bytes that may be written until it loses WAL; `None` if there is no limit.
     safe: Option<i64>,
+    /// biha limits the members' slots itself.
+    is_limit_unset: bool,
     /// Bytes of WAL that it keeps.
     kept: i64,
     /// On a follower: it is the copy of a slot of the leader.
@@ -107,7 +110,14 @@ impl Slot {
     }
 
     fn used_percent(&self) -> Option<i64> {
-        Some(self.kept.saturating_mul(100) / self.kept.saturating_add(self.safe?.max(0)).max(1))
+        let limit = match self.safe {
+            Some(safe) => self.kept.saturating_add(safe.max(0)),
+            None if self.is_limit_unset && NodeId::from_server_name(&self.name).is_some() => {
+                MEMBER_WAL_LIMIT.cast_signed()
+            }
+            None => return None,
+        };
+        Some(self.kept.saturating_mul(100) / limit.max(1))
     }
 
     fn drop_statement(&self) -> String {

@@ -112,8 +112,6 @@ pub struct SlotFacts {
     pub name: String,
     pub logical: bool,
     pub is_lost: bool,
-    /// Does the slot survive a failover?
-    pub failover: bool,
     /// On a follower: is it the copy of a slot of the leader, PostgreSQL's or biha's?
     pub copy: bool,
 }
@@ -193,10 +191,10 @@ FROM pg_database
 WHERE datallowconn AND datcollversion IS NOT NULL AND pg_database_collation_actual_version(oid) IS NOT NULL
 ORDER BY datname";
 const EXTENSIONS: &str = "SELECT name::text FROM pg_available_extensions";
-/// Through jsonb, because `failover` and `synced` exist since PostgreSQL 17.
+/// Through jsonb, because `synced` exists since PostgreSQL 17.
 const SLOTS: &str = "\
 SELECT slot_name::text, slot_type = 'logical', wal_status IS NOT DISTINCT FROM 'lost',
-       coalesce((to_jsonb(s) ->> 'failover')::bool, false), coalesce((to_jsonb(s) ->> 'synced')::bool, false)
+       coalesce((to_jsonb(s) ->> 'synced')::bool, false)
 FROM pg_replication_slots s
 WHERE NOT temporary
 ORDER BY slot_name";
@@ -311,11 +309,10 @@ fn slots(client: &mut Client) -> Answer<Vec<SlotFacts>> {
     rows(client, SLOTS, |row| {
         let name = row.try_get(0)?;
         Ok(SlotFacts {
-            copy: row.try_get(4)? || kept.contains(&name),
+            copy: row.try_get(3)? || kept.contains(&name),
             name,
             logical: row.try_get(1)?,
             is_lost: row.try_get(2)?,
-            failover: row.try_get(3)?,
         })
     })
 }

@@ -13,7 +13,7 @@ use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle, rows_of};
 use biha_cluster_tests::process::signal;
-use biha_cluster_tests::run::pg_major;
+use biha_cluster_tests::run::{output, pg_major};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::tools::Running;
 use biha_cluster_tests::verdict::Key;
@@ -29,7 +29,7 @@ fn changes(node: &Node) -> Result<String> {
     node.value("SELECT count(*) FROM pg_logical_slot_get_changes('cdc', NULL, NULL) WHERE data LIKE 'table%'")
 }
 
-/// If the same node leads again after a restart, the consumer goes on. If another node has led in between, the slot
+/// The followers do not copy this slot. If the same node leads again after a restart, the consumer continues. If another node has led in between, the slot
 /// is dropped before anybody can read from it. From 16 on PostgreSQL itself invalidates it, here because the other leader's
 /// `wal_level` is too low.
 #[test]
@@ -39,7 +39,8 @@ fn a_logical_slot_ends_with_the_next_leader() {
     expected.push(expect("ERROR:  replication slot \"cdc\" does not exist", "what this is about"));
     expected.push(expect("ERROR:  ca*replication slot \"cdc\"", "PostgreSQL has invalidated it"));
     let drops = pg_major().expect("PostgreSQL is installed") < 16;
-    let builder = Cluster::builder().nodes(1).setting("wal_level", "logical");
+    let builder =
+        Cluster::builder().nodes(1).setting("wal_level", "logical").setting("biha.keep_slots", "other");
     run(test_name!(), builder, &expected, |cluster, _| {
         let first = cluster.leader()?;
         first.query("CREATE TABLE t (n int)")?;
@@ -100,9 +101,7 @@ fn a_switchover_that_a_logical_slot_would_end_badly_is_refused() {
 
 #[test]
 fn a_switchover_respects_slots_that_were_just_created_or_dropped() {
-    // From 17 on PostgreSQL copies logical slots itself.
-    let copies_logical = pg_major().expect("PostgreSQL is installed") < 17;
-    let builder = Cluster::builder().nodes(1).heartbeat(500, 10).setting("hot_standby_feedback", "on");
+    let builder = Cluster::builder().nodes(1).heartbeat(500, 10);
     run(test_name!(), builder, &failover_lines(), |cluster, _| {
         cluster.node(1).query("ALTER SYSTEM SET wal_level = logical")?;
         cluster.node(1).restart(StopMode::Fast)?;
@@ -113,10 +112,7 @@ fn a_switchover_respects_slots_that_were_just_created_or_dropped() {
         let slots = "SELECT string_agg(slot_name, ' ') FROM pg_replication_slots WHERE slot_name !~ '^biha'";
         old.query("SELECT pg_create_physical_replication_slot('dropped', true)")?;
         target.wait_value("the copy", slots, "dropped", LONG_ENOUGH)?;
-        old.query(match copies_logical {
-            true => "SELECT pg_create_logical_replication_slot('created', 'test_decoding')",
-            false => "SELECT pg_create_physical_replication_slot('created', true)",
-        })?;
+        old.query("SELECT pg_create_logical_replication_slot('created', 'test_decoding')")?;
         old.query("SELECT pg_drop_replication_slot('dropped')")?;
         target.biha("SELECT * FROM biha.switchover(2, '10 s')")?;
         let found = cluster.settle()?.value(slots)?;
@@ -215,6 +211,60 @@ fn a_failover_slot_goes_on_at_the_next_leader() {
     });
 }
 
+#[test]
+fn sql_functions_decode_no_commit_that_a_failover_can_discard() {
+    let mut expected = failover_lines();
+    expected.push(expect("ERROR:  canceling statement due to statement timeout", "it waits for a follower"));
+    run(test_name!(), Cluster::builder().asynchronous().nodes(1), &expected, |cluster, _| {
+        make_logical(cluster)?;
+        let leader = cluster.settle()?;
+        leader.query("CREATE TABLE t (n int)")?;
+        leader.value("SELECT pg_create_logical_replication_slot('cdc', 'test_decoding')")?;
+        let senders = leader.stop_replicating()?;
+        leader.query("INSERT INTO t VALUES (1)")?;
+        for function in ["get_changes", "peek_changes", "get_binary_changes"] {
+            let session = Session::open(&leader.address, "postgres", LONG_ENOUGH)?;
+            session.query("SET statement_timeout = '500ms'")?;
+            let read = session.query(&format!("SELECT pg_logical_slot_{function}('cdc', NULL, NULL)"));
+            let state = read.as_ref().err().and_then(sqlstate);
+            ensure!(state.as_deref() == Some("57014"), "{function} has returned {read:?}");
+        }
+        let (host, port) = (&leader.address.host, leader.address.port);
+        let conninfo = format!("host={host} port={port} user=postgres dbname=postgres replication=database");
+        let (limit, read) =
+            ("SET statement_timeout = '500ms'", "SELECT pg_logical_slot_get_changes('cdc', NULL, NULL)");
+        let ended = output(leader.program("psql").args(["-XAtq", &conninfo, "-c", limit, "-c", read]))?;
+        ensure!(
+            String::from_utf8_lossy(&ended.stderr).contains("timeout"),
+            "a replication connection: {ended:?}"
+        );
+        senders.into_iter().try_for_each(|sender| signal(sender, Signal::CONT))?;
+        ensure!(changes(leader)? == "1", "the row is missing");
+        Ok(())
+    });
+}
+
+/// The followers protect the catalog rows that their copies need, and no other rows.
+#[test]
+fn a_slot_survives_a_vacuum_of_the_catalog_without_feedback() {
+    run(test_name!(), Cluster::builder().nodes(1), &failover_lines(), |cluster, _| {
+        make_logical(cluster)?;
+        let old = cluster.settle()?;
+        old.query("CREATE TABLE t (n int)")?;
+        old.value("SELECT pg_create_logical_replication_slot('cdc', 'test_decoding')")?;
+        wait_ready(cluster)?;
+        old.query("INSERT INTO t VALUES (1); ALTER TABLE t ADD m int; INSERT INTO t VALUES (2)")?;
+        let feedback = "SELECT bool_and(xmin IS NULL AND catalog_xmin IS NOT NULL) FROM pg_replication_slots WHERE slot_name ~ '^biha'";
+        old.wait_value("feedback for the catalog only", feedback, "t", LONG_ENOUGH)?;
+        old.query("VACUUM")?;
+        old.kill_all()?;
+        let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        new.query("INSERT INTO t VALUES (3)")?;
+        ensure!(changes(new)? == "3", "the consumer cannot continue");
+        Ok(())
+    });
+}
+
 /// A cutover waits until the consumer has confirmed the publisher's last position, and no further WAL wakes the WAL sender then.
 #[test]
 fn an_idle_consumer_learns_a_position_that_was_withheld() {
@@ -303,14 +353,10 @@ fn wait_ready(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A consumer goes on at each leader: it misses nothing, and never hears of a row that the next leader lacks. PostgreSQL 15 and 16 know
-/// nothing of such slots.
+/// A consumer continues at each leader: it misses nothing, and never hears of a row that the next leader lacks. No setting is needed.
 #[test]
 fn a_consumer_misses_nothing_over_changes_of_leader() {
-    if pg_major().expect("PostgreSQL is installed") > 16 {
-        return;
-    }
-    let builder = Cluster::builder().asynchronous().nodes(1).setting("hot_standby_feedback", "on");
+    let builder = Cluster::builder().asynchronous().nodes(1);
     run(test_name!(), builder, &failover_lines(), |cluster, figures| {
         make_logical(cluster)?;
         let first = cluster.leader()?;

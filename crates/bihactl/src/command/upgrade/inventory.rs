@@ -144,7 +144,7 @@ impl Inventory {
         let open = |dbname: &str| Login { dbname: dbname.to_owned(), ..login.clone() }.connect();
         let mut first = open("biha_db")?;
         OF_SERVER.into_iter().try_for_each(|(kind, query)| inventory.read(&mut first, kind, query))?;
-        for slot in slots::list(&mut first)? {
+        for slot in slots::list(host, &mut first)? {
             match slot.state {
                 State::Own => inventory.add(Kind::LogicalSlot, &slot.name, &slot.definition),
                 State::Synchronized => inventory.add(Kind::SlotCopy, &slot.name, &slot.definition),
@@ -187,10 +187,11 @@ impl Inventory {
 
     /// The stopped old server's slots that are not known to be kept. They include those that were created at the last moment.
     pub fn other_slots(&self, host: &Host) -> Result<Inventory> {
-        let mut inventory = Inventory::default();
+        let (mut inventory, copied) = (Inventory::default(), slots::copied(host)?);
         for path in entries(&host.pgdata.join(slots::DIRECTORY))? {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let is_kept = self.get(Kind::LogicalSlot, &name).or(self.get(Kind::SlotCopy, &name)).is_some();
+            let is_kept = self.get(Kind::LogicalSlot, &name).or(self.get(Kind::SlotCopy, &name)).is_some()
+                || copied.iter().any(|copy| *copy == name);
             if !is_kept && path.extension().is_none() && path.join("state").exists() {
                 inventory.add(Kind::Slot, &name, "");
             }

@@ -8,11 +8,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use biha_health::upgrade_tasks::Evidence;
+use biha_pgdata::paths;
 
 use super::host::{Host, entries};
 use super::losses::MANUAL;
-use super::tasks::Task;
 use crate::checks::Findings;
 use crate::outcome::{Advice, failed};
 use crate::sql::{Client, LossyText, describe};
@@ -53,7 +52,8 @@ pub struct SlotToUpgrade {
     is_on_standby: bool,
 }
 
-pub fn list(session: &mut Client) -> Result<Vec<SlotToUpgrade>> {
+/// All slots except those that are [`copied`].
+pub fn list(host: &Host, session: &mut Client) -> Result<Vec<SlotToUpgrade>> {
     let slot = |row: &tokio_postgres::Row| SlotToUpgrade {
         name: row.get(0),
         state: match (row.get(1), row.get::<_, Option<bool>>(4), row.get(5)) {
@@ -67,15 +67,17 @@ pub fn list(session: &mut Client) -> Result<Vec<SlotToUpgrade>> {
         is_active: row.get(2),
         is_on_standby: row.get(3),
     };
-    Ok(session.query(SLOTS, &[])?.iter().map(slot).collect())
+    let copied = copied(host)?;
+    let is_other = |slot: &SlotToUpgrade| slot.state == State::Synchronized || !copied.contains(&slot.name);
+    Ok(session.query(SLOTS, &[])?.iter().map(slot).filter(is_other).collect())
 }
 
 /// Refuses the logical slots that pg_upgrade would not keep.
-pub fn check(findings: &mut Findings, session: &mut Client) -> Result<()> {
+pub fn check(findings: &mut Findings, host: &Host, session: &mut Client) -> Result<()> {
     let procedure = format!(
         "Its consumer misses every write between the drop of the slot and its creation after the upgrade, so writes must stop first. Follow \"Logical slots\" in {MANUAL}."
     );
-    for slot in list(session)? {
+    for slot in list(host, session)? {
         let (fault, hint) = match slot.state {
             State::TooOld => ("would be lost", procedure.clone()),
             State::Invalidated => {
@@ -97,16 +99,14 @@ pub fn check(findings: &mut Findings, session: &mut Client) -> Result<()> {
     Ok(())
 }
 
-/// Before PostgreSQL 17, biha copies logical slots to followers with these settings. From 17 on, PostgreSQL needs one more.
-pub fn synchronization_task(host: &Host) -> Result<Option<Task>> {
-    const NAME: &str = "sync_replication_slots";
-    let query =
-        "SELECT current_setting('wal_level') = 'logical' AND current_setting('hot_standby_feedback')::bool";
-    let has_copies: bool = host.superuser_session("biha_db")?.query_one(query, &[])?.get(0);
-    let text =
-        format!("set the cluster parameter {NAME} to on, or a change of leader loses the logical slots");
-    let task = Task::shown_by(format!("parameter:{NAME}"), text, Evidence::Parameter(NAME.to_owned()));
-    Ok((has_copies && host.old.version < 17 && host.new.version >= 17).then_some(task))
+/// The logical slots that biha has copied to this follower. It copies them again after the upgrade.
+pub fn copied(host: &Host) -> Result<Vec<String>> {
+    let version = host.node_files()?.config.version;
+    let record = files::read_text(&host.pgdata.join(paths::LOGICAL_SLOTS))?.unwrap_or_default();
+    let is_current = |timeline: &str| timeline == "0" || timeline == version.term.to_string();
+    let copies = record.lines().filter_map(|line| line.split_once(' '));
+    let copies = copies.filter(|(_, timeline)| version.leader != host.id && is_current(timeline));
+    Ok(copies.map(|(name, _)| name.to_owned()).collect())
 }
 
 /// Only a new slot shows that a library is an output plugin, and that the server permits it. An unfinished copy is a temporary slot.

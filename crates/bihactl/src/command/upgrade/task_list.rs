@@ -15,9 +15,9 @@ use crate::{report, ui};
 const INSERT: &str = "\
 INSERT INTO biha.upgrade_tasks (major_version, name, task, evidence) VALUES ($1::bigint, $2, $3, $4::text::jsonb) ON CONFLICT DO NOTHING";
 
-/// Temporary and unlogged indexes are empty after the upgrade, and partitioned indexes have no contents.
+/// Temporary indexes are empty after the upgrade, and partitioned indexes have no contents.
 const RELATIONS: &str = "\
-SELECT oid, relfilenode, reltablespace, relpersistence = 'p' AND relkind <> 'I' FROM pg_class WHERE oid = ANY ($1)";
+SELECT oid, relfilenode, reltablespace, relpersistence <> 't' AND relkind <> 'I' FROM pg_class WHERE oid = ANY ($1)";
 
 /// The line in the command's output.
 fn line(task: &Task, host: &Host) -> String {

@@ -5,7 +5,7 @@ use biha_cluster_tests::client;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::Node;
-use biha_cluster_tests::run::{pg_major, run as run_program};
+use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
 use biha_health::Code;
 
@@ -77,19 +77,10 @@ fn the_remaining_tasks_are_problems_until_they_are_done() {
         let mut updates = said[0].lines().filter_map(|line| line.split_once("update an extension: "));
         let (_, update) =
             updates.find(|(_, command)| command.contains("hstore")).context("no update is named")?;
-        let all = if pg_major()? < 17 {
-            "backup collation collation extension indexes parameter slot"
-        } else {
-            "backup collation collation extension indexes slot"
-        };
+        let all = "backup collation collation extension indexes slot";
         let first = expect_version(cluster, true)?;
         in_shop(first, "ALTER EXTENSION hstore UPDATE TO '1.5'")?;
         expect_open(first, all)?;
-        first.query("SELECT pg_create_logical_replication_slot('feed', 'pgoutput', failover => true)")?;
-        let report = expect_exit(cluster, first, &["doctor"], 1)?;
-        let hint = report.lines().find_map(|line| line.split_once("cannot keep a copy of the slot. Run: "));
-        first.query("SELECT pg_drop_replication_slot('feed')")?;
-        typed(cluster, first, hint.with_context(|| format!("the slot is not reported: {report}"))?.1)?;
         typed(cluster, cluster.node(1), &format!("unset PGHOST PGPORT; {update}"))?;
 
         // Neither a change of leader nor biha's own base backup ends a task.

@@ -1,7 +1,5 @@
 //! What a failover would do to backups and subscribers, and what stands in the way of a rewind.
 
-use std::collections::BTreeSet;
-
 use biha_core::NodeId;
 use biha_health::choices;
 
@@ -10,13 +8,8 @@ use crate::hint::bihactl;
 use crate::sql::{Answer, Configuration, SlotFacts};
 use crate::wal::check::{WHOLE, WHOLE_WITHOUT_ARCHIVE};
 
-/// From this version on PostgreSQL itself copies logical slots to the followers, and before it biha does.
-const FAILOVER_SLOTS: i32 = 170_000;
-/// What a follower needs for biha's copies, and for those of PostgreSQL.
-const TO_COPY: [(&str, &str); 2] = [("wal_level", "logical"), ("hot_standby_feedback", "on")];
-const TO_SYNCHRONIZE: [(&str, &str); 2] = [("hot_standby_feedback", "on"), ("sync_replication_slots", "on")];
-const WITH_FAILOVER: &str = "The subscriber misses what is written after a failover. On the subscriber, with the \
-                             subscription temporarily disabled: ALTER SUBSCRIPTION name SET (failover = true)";
+/// From this version on, every `wal_level` of a member permits logical slots.
+const DECODING_ON_DEMAND: i32 = 190_000;
 
 /// A base backup or a dump leaves no trace on the server, so the administrator may have to vouch for those.
 pub(super) fn backups(cluster: &Answers) -> Answer<Judged> {
@@ -72,53 +65,31 @@ pub(super) fn logical_slots(subject: &Subject<'_>) -> Answer<Judged> {
     let others = || subject.cluster.with_data().filter(|(node, _)| node.id != subject.node.id);
     let copies: Vec<_> = others().filter_map(|(_, facts)| facts.slots.as_deref().ok()).collect();
     let configurations = Vec::from_iter(others().map(|(node, facts)| (node.id, &facts.configuration)));
-    let (slots, has_failover_slots) = (subject.facts.slots.as_ref()?, version >= FAILOVER_SLOTS);
-    let is_synchronized = configurations.iter().all(|(_, node)| lacking(node, &TO_SYNCHRONIZE).is_empty());
-    let advice = |slot: &SlotFacts| match (has_failover_slots, slot.failover) {
-        (false, _) => Some(advice_on_copies(&configurations, &TO_COPY)),
-        (true, false) => Some(WITH_FAILOVER.to_owned()),
-        // A follower with these settings reports a copy that does not become ready.
-        (true, true) => (!is_synchronized).then(|| advice_on_copies(&configurations, &TO_SYNCHRONIZE)),
-    };
-    Ok(judge_logical_slots(slots, &copies, advice))
+    let is_too_low =
+        |node: &Configuration| version < DECODING_ON_DEMAND && node.value("wal_level") != Some("logical");
+    let too_low =
+        Vec::from_iter(configurations.iter().filter(|(_, node)| is_too_low(node)).map(|(id, _)| *id));
+    Ok(judge_logical_slots(subject.facts.slots.as_ref()?, &copies, &advice_on_copies(copies.len(), &too_low)))
 }
 
-/// The assignments that a node needs in order to have these values.
-fn lacking(configuration: &Configuration, needed: &[(&str, &str)]) -> Vec<String> {
-    let lacking = needed.iter().filter(|(name, wanted)| configuration.value(name) != Some(wanted));
-    lacking.map(|(name, wanted)| format!("{name}={wanted}")).collect()
-}
-
-/// Names only what the other nodes lack. A converted server has a logical slot, and so `wal_level`, before it has any follower.
-fn advice_on_copies(others: &[(i32, &Configuration)], needed: &[(&str, &str)]) -> String {
-    let lacking = others
-        .iter()
-        .flat_map(|(id, node)| lacking(node, needed).into_iter().map(|assignment| (*id, assignment)));
-    let (nodes, assignments): (BTreeSet<i32>, BTreeSet<String>) = lacking.unzip();
-    let remedy = if others.is_empty() {
-        "No other node with data answers. A follower with hot_standby_feedback = on keeps a copy of the slot."
-            .to_owned()
-    } else if nodes.is_empty() {
-        "The other nodes have the settings that a copy of the slot needs. On each of them, biha.keep_slots must select the slot, \
-         and biha.kept_slots() shows the state of the copy."
-            .to_owned()
+/// `too_low` lists those of the other nodes whose `wal_level` permits no copy.
+fn advice_on_copies(others: usize, too_low: &[i32]) -> String {
+    let remedy = if others == 0 {
+        "No other node with data answers. Each follower keeps a copy of the slot.".to_owned()
+    } else if too_low.is_empty() {
+        "On each follower, biha.keep_slots must select the slot, and biha.kept_slots() shows the state of the copy.".to_owned()
     } else {
         format!(
             "Node {} cannot keep a copy of the slot. Run: {} && {}",
-            Vec::from_iter(nodes.iter().map(i32::to_string)).join(", "),
-            bihactl("settings set").args(assignments),
+            Vec::from_iter(too_low.iter().map(i32::to_string)).join(", "),
+            bihactl("settings set").arg("wal_level=logical"),
             bihactl("restart --rolling --if-pending")
         )
     };
     format!("After a failover the subscriber's tables must be copied again. {remedy}")
 }
 
-/// `advice` is `None` for a slot that the followers will copy.
-fn judge_logical_slots(
-    slots: &[SlotFacts],
-    others: &[&[SlotFacts]],
-    advice: impl Fn(&SlotFacts) -> Option<String>,
-) -> Judged {
+fn judge_logical_slots(slots: &[SlotFacts], others: &[&[SlotFacts]], advice: &str) -> Judged {
     let mut judged = Judged::seen("none would be lost in a failover");
     let is_copied = |name: &str| {
         let has_copy =
@@ -126,7 +97,7 @@ fn judge_logical_slots(
         !others.is_empty() && others.iter().all(has_copy)
     };
     let ends = |slot: &&SlotFacts| slot.logical && !slot.is_lost && !is_copied(&slot.name);
-    for (slot, advice) in slots.iter().filter(ends).filter_map(|slot| Some((slot, advice(slot)?))) {
+    for slot in slots.iter().filter(ends) {
         judged.warn(
             Code::SlotWithoutFailover,
             format!("logical slot \"{}\" is lost when another node leads", slot.name),
@@ -212,9 +183,7 @@ fn judge_rights(missing: &[String]) -> Judged {
 #[cfg(test)]
 mod tests {
     use super::super::DoctorVerdict;
-    use super::super::differences::tests::server;
     use super::*;
-    use crate::sql::Origin;
 
     fn slot(name: &str) -> SlotFacts {
         SlotFacts { name: name.to_owned(), ..SlotFacts::default() }
@@ -235,12 +204,10 @@ mod tests {
     #[test]
     fn logical_slots_that_end_with_the_leader_are_named() {
         let logical = SlotFacts { logical: true, ..slot("subscriber") };
-        let failover = SlotFacts { failover: true, ..logical.clone() };
-        let advice = |slot: &SlotFacts| (!slot.failover).then(String::new);
-        assert_eq!(judge_logical_slots(&[slot("physical"), failover], &[], advice).problems, []);
+        assert_eq!(judge_logical_slots(&[slot("physical")], &[], "").problems, []);
         let copy = [SlotFacts { copy: true, ..logical.clone() }];
         let slots = [logical];
-        let advised = |others: &[&[SlotFacts]]| judge_logical_slots(&slots, others, advice).problems;
+        let advised = |others: &[&[SlotFacts]]| judge_logical_slots(&slots, others, "").problems;
         assert_eq!(advised(&[]).len(), 1, "there is no other node");
         assert_eq!(advised(&[&copy, &[]]).len(), 1, "one node has no copy");
         assert_eq!(advised(&[&copy, &copy]), []);
@@ -248,16 +215,10 @@ mod tests {
 
     #[test]
     fn only_missing_settings_are_advised_for_a_logical_slot() {
-        let advice = |level, feedback| {
-            let settings =
-                [("wal_level", level, Origin::File), ("hot_standby_feedback", feedback, Origin::File)];
-            advice_on_copies(&[(2, &server(&settings, &[]))], &TO_COPY)
-        };
-        assert!(advice("replica", "on").contains(
+        assert!(advice_on_copies(2, &[2]).contains(
             "Node 2 cannot keep a copy of the slot. Run: bihactl settings set wal_level=logical &&"
         ));
-        assert!(advice("logical", "off").contains("settings set hot_standby_feedback=on &&"));
-        for advice in [advice("logical", "on"), advice_on_copies(&[], &TO_COPY)] {
+        for advice in [advice_on_copies(2, &[]), advice_on_copies(0, &[])] {
             assert!(!advice.contains("wal_level") && !advice.contains("restart"), "{advice}");
         }
     }

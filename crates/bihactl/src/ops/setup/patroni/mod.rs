@@ -245,13 +245,6 @@ impl Patroni {
         let own = Vec::from_iter(self.own_parameters().into_keys());
         carried.extend((!own.is_empty()).then(|| format!("this node's parameters: {}", own.join(", "))));
         let lost = self.config.without_equivalent();
-        if let Some(limit) =
-            conf.get("max_slot_wal_keep_size").filter(|_| self.slots.iter().any(|slot| slot.is_permanent))
-        {
-            carried.push(format!(
-                "a permanent slot is lost if it retains more WAL than max_slot_wal_keep_size = '{limit}'"
-            ));
-        }
         // The standard output of a real conversion is reserved for the magic string.
         let print = if node.dry_run { ui::result } else { ui::say };
         for (heading, field, lines) in [

@@ -11,15 +11,12 @@ use super::health_checks;
 use super::translation::{parameters_in, split_rules};
 use super::{Patroni, rules_in};
 use crate::checks::Findings;
-use crate::conf::{BihaConf, Parameters, RULE_FILES, Role, STANDBY_LIMITS};
+use crate::conf::{BihaConf, Parameters, RULE_FILES, STANDBY_LIMITS};
 use crate::hint::{CommandLine, Placeholder, bihactl};
 use crate::ops::setup::options::NodeOptions;
 use crate::plan::Step;
 use crate::steps::Addition;
 use crate::ui;
-
-/// From this version on PostgreSQL copies logical slots, and before it biha does.
-const FAILOVER_SLOTS: u32 = 17;
 
 /// The command that converts a standby whose paths are those of the primary, and which has a copy of the magic file.
 fn standby_command(patroni: &Path, pgdata: &Path, magic_file: Option<&Path>) -> CommandLine {
@@ -36,16 +33,15 @@ impl Patroni {
         self.config.synchronous().is_some()
     }
 
-    /// Announces the conversion of a primary with this major version, and returns its further steps.
+    /// Announces the conversion of a primary, and returns its further steps.
     pub fn plan_primary(
         self: &Rc<Self>,
         node: &NodeOptions,
         magic_file: Option<&Path>,
-        version: u32,
         conf: &mut BihaConf,
     ) -> Result<Vec<Addition>> {
-        let shared = self.shared_configuration(version, conf)?;
-        let mut findings = self.check_primary(version, conf, &shared);
+        let shared = self.shared_configuration(conf)?;
+        let mut findings = self.check_primary(conf, &shared);
         let verification = self.compare_checks(&mut findings, node, conf, health_checks::Role::Primary)?;
         findings.report()?;
         let mut carried = vec![format!(
@@ -87,15 +83,8 @@ impl Patroni {
         Ok(steps)
     }
 
-    fn shared_configuration(&self, version: u32, conf: &BihaConf) -> Result<Parameters> {
+    fn shared_configuration(&self, conf: &BihaConf) -> Result<Parameters> {
         let mut shared = self.config.cluster_parameters(&self.written, &self.own_parameters(), conf);
-        if self.slots.iter().any(|slot| slot.is_permanent && slot.is_logical) {
-            // Patroni enforces the first setting on its standbys too.
-            shared.set(Role::All, "hot_standby_feedback", "on");
-            if version >= FAILOVER_SLOTS {
-                shared.set(Role::All, "sync_replication_slots", "on");
-            }
-        }
         for (file, path) in &self.rule_files {
             let content = rules_in(path)?;
             if let Some((rules, _)) =
@@ -107,7 +96,7 @@ impl Patroni {
         Ok(shared)
     }
 
-    fn check_primary(&self, version: u32, conf: &BihaConf, shared: &Parameters) -> Findings {
+    fn check_primary(&self, conf: &BihaConf, shared: &Parameters) -> Findings {
         let mut findings = Findings::default();
         if shared.json().to_string().len() > MAX_SIZE {
             findings.error(
@@ -142,17 +131,6 @@ impl Patroni {
                 findings.warn(
                     format!("slot \"{}\" is not in use, and retains WAL", slot.name),
                     "If its member will not be converted, drop it with pg_drop_replication_slot().",
-                );
-            } else if slot.is_logical && version >= FAILOVER_SLOTS {
-                findings.warn(
-                    format!(
-                        "logical slot \"{}\" survives a failover only if it has the option \"failover\"",
-                        slot.name
-                    ),
-                    format!(
-                        "To check that after the conversion: {}",
-                        bihactl("doctor").on(&self.server.data_directory)
-                    ),
                 );
             }
         }

@@ -15,7 +15,6 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct PatroniSlot {
     pub name: String,
-    pub is_logical: bool,
     pub is_active: bool,
     pub is_permanent: bool,
 }
@@ -42,12 +41,7 @@ pub fn managed(session: &mut Client, config: &Config) -> Result<Vec<PatroniSlot>
         if !config.dynamic["ignore_slots"].as_array().is_some_and(|patterns| patterns.iter().any(matches)) {
             let name: String = row.get("name");
             let is_permanent = is_permanent(config, &name);
-            slots.push(PatroniSlot {
-                name,
-                is_logical: row.get::<_, &str>("type") == "logical",
-                is_active: row.get("active"),
-                is_permanent,
-            });
+            slots.push(PatroniSlot { name, is_active: row.get("active"), is_permanent });
         }
     }
     Ok(slots)
