@@ -52,7 +52,6 @@ pub extern "C-unwind" fn _PG_init() {
     members::libpq_environment::hide();
     lifecycle::worker_places::add();
     files::state_files::keep_private();
-    files::secrets::prepare();
     board::register();
     board::damaged_pages::init();
     pg::probe_session::init();
@@ -69,6 +68,7 @@ pub extern "C-unwind" fn _PG_init() {
         members::replaced_pages::note_message(message);
     });
     pg::intercept::stream_request::install(wal::repeated_segment::first_needed);
+    pg::intercept::catalog_feedback::install(wal::logical_slots::needed_rows);
     members::role::init();
     session::gate::init(lifecycle::is_stopping);
     session::login::init(session::gate::admit_client);
@@ -93,6 +93,7 @@ fn install_outer_hooks() {
     });
     session::utility::install();
     session::gate::install_executor_hook();
+    session::gate::install_function_hook();
 }
 
 /// The entry point of the web worker. It is here because `web` must not depend on `lifecycle`.

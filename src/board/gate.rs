@@ -40,8 +40,10 @@ pub struct CommitGate {
     pub write_rate: AtomicU64,
     /// While writers are limited: the position up to which a follower that could lead has replayed the WAL.
     pub replayed: AtomicU64,
-    /// This follower has rows that the cluster has discarded, and refuses readers until it is rewound.
-    pub awaits_rewind: AtomicBool,
+    /// See [`biha_core::Node::leads_until`].
+    pub leads_until: AtomicU64,
+    /// See [`biha_core::Node::has_doubtful_rows`].
+    pub has_doubtful_rows: AtomicBool,
     /// Until when logins wait for the next leader (CLOCK_BOOTTIME ms).
     pub logins_wait_until: AtomicU64,
     /// Until when the processes of ended sessions delay their exit (CLOCK_BOOTTIME ms); 0 before a seal or the postmaster's death.
@@ -62,6 +64,12 @@ impl CommitGate {
     #[inline]
     pub fn has_lease(&self, reserve: Millis) -> bool {
         self.open_until.load(SeqCst) > clock::boottime() + reserve
+    }
+
+    /// Whether this node's rows are current, because no other node can acknowledge a commit now.
+    #[inline]
+    pub fn leads(&self) -> bool {
+        self.leads_until.load(SeqCst) > clock::boottime() && self.controller_alive.is_held()
     }
 
     /// Whether the gate is open, unless the controller has died. This is enough before a statement: its commit also checks

@@ -15,6 +15,10 @@ impl Controller {
     /// Carries out each output before the next one. Nothing that follows a write is done before the write is on disk:
     /// the core relies on it, for a vote that is sent before it is durable could be given twice.
     pub(super) fn carry_out(&mut self, outputs: Vec<Output>) {
+        board::gate().leads_until.store(self.node.leads_until(), Ordering::SeqCst);
+        if let Some(is_doubtful) = self.node.has_doubtful_rows() {
+            board::gate().has_doubtful_rows.store(is_doubtful, Ordering::SeqCst);
+        }
         for output in outputs {
             match output {
                 Output::Persist(hard) => expect_written(self.files.write_state(&hard)),

@@ -109,6 +109,7 @@ fn await_shutdown() {
 fn shut_gate() {
     let gate = board::gate();
     gate.open_until.store(0, Ordering::SeqCst);
+    gate.leads_until.store(0, Ordering::SeqCst);
     gate.lease_renewable.store(false, Ordering::SeqCst);
     gate.incarnation.store(0, Ordering::SeqCst);
 }

@@ -21,7 +21,10 @@ pub fn keep_private() {
 
 /// [`keep_private`] for a running server, whose files may be changed at any time.
 pub fn correct_modes() -> io::Result<()> {
-    let changed = files::make_private(Path::new(paths::DIR))?;
+    let mut changed = Vec::new();
+    for directory in [paths::DIR, paths::SECRETS_PARENT, paths::SECRET_FILES] {
+        changed.extend(files::make_private(Path::new(directory))?);
+    }
     if !changed.is_empty() {
         log!("corrected the permissions of {} files in \"{}\"", changed.len(), paths::DIR);
     }

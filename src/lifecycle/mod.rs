@@ -38,7 +38,7 @@ use self::restart::signals;
 pub use self::start::{minimum_settings, trial, worker_places};
 use crate::board;
 use crate::board::verification::{RepairCheck, set_repair_check};
-use crate::files::paths;
+use crate::files::{paths, secrets};
 use crate::pg::intercept::{config_files, receiver_view, redo};
 use crate::pg::{postmaster, sharedpage, status};
 use crate::settings::guc;
@@ -127,6 +127,7 @@ pub fn init() {
                 Some("Repeat \"bihactl upgrade\" on this host, or add --rollback or --finish."),
             );
         }
+        secrets::prepare();
         if resume::is_needed() {
             return resume::run(&image);
         }
@@ -192,10 +193,9 @@ unsafe extern "C-unwind" fn shmem_startup() {
         set_repair_check(RepairCheck::Pending);
     }
     if let Some(first) = start::first_status(status::system_identifier()) {
-        // The controller corrects this as soon as it knows the end of the WAL.
-        board::gate().awaits_rewind.store(first.config.settings.restore.is_some(), Ordering::SeqCst);
         board::publish(&first);
     }
+    board::gate().has_doubtful_rows.store(start::has_doubtful_rows(), Ordering::SeqCst);
     if life.started.swap(true, Ordering::Relaxed) {
         postmaster::start_workers_after_crash();
     }

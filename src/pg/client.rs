@@ -12,6 +12,12 @@ use super::compat;
 /// The role with which the members of the cluster, and bihactl, log in to each other.
 const MEMBERS: &CStr = c"biha_replication_user";
 
+/// Whether this process serves a replication connection.
+pub fn is_wal_sender() -> bool {
+    // SAFETY: this is a plain variable of this process.
+    unsafe { pg_sys::am_walsender }
+}
+
 /// A client that has been authenticated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Client {
@@ -24,10 +30,15 @@ impl Client {
     /// The client of this session; `None` in a background worker, and in a WAL sender, whose client is another server or
     /// a backup. The catalog must be readable: in a transaction, or since PostgreSQL has authenticated the client.
     pub fn of_this_session() -> Option<Client> {
+        if is_wal_sender() { None } else { Client::of_this_process() }
+    }
+
+    /// The same, including the client of a WAL sender. A subscriber copies tables through such a connection.
+    pub fn of_this_process() -> Option<Client> {
         // SAFETY: these are plain variables of this process. The lookup only reads the catalog, and returns InvalidOid for
         // an unknown role.
         unsafe {
-            if pg_sys::MyProcPort.is_null() || pg_sys::am_walsender {
+            if pg_sys::MyProcPort.is_null() {
                 return None;
             }
             let (user, database) = compat::client_names();

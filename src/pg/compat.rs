@@ -359,6 +359,17 @@ pub fn is_failover_slot(data: &pg_sys::ReplicationSlotPersistentData) -> bool {
     data.failover
 }
 
+/// Sets [`is_failover_slot`] in a copy that biha maintains.
+#[cfg(any(feature = "pg15", feature = "pg16"))]
+pub fn set_failover(_data: &mut pg_sys::ReplicationSlotPersistentData, _is_failover: bool) {}
+
+/// Sets [`is_failover_slot`] in a copy that biha maintains, and that PostgreSQL may have made.
+#[cfg(any(feature = "pg17", feature = "pg18", feature = "pg19"))]
+pub fn set_failover(data: &mut pg_sys::ReplicationSlotPersistentData, is_failover: bool) {
+    data.failover = is_failover;
+    data.synced = Default::default();
+}
+
 /// Whether a standby can decode. Then somebody may have made a logical slot there, and the replay invalidates each one as soon as it removes
 /// rows that the slot needs.
 pub const STANDBYS_DECODE: bool = by_version([false, true, true, true, true]);
@@ -428,7 +439,7 @@ pub const PASSWORD_IS_SECRET: &str = "";
 /// The connection option that forbids libpq to send its password in clear text to whatever server answers at a member's
 /// address.
 #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
-pub const PASSWORD_IS_SECRET: &str = " require_auth='!password'";
+pub const PASSWORD_IS_SECRET: &str = " require_auth='!password,!md5'";
 
 /// Lets this session, which is being started, into the connections that are reserved for superusers.
 pub fn use_reserved_connections() {
@@ -810,6 +821,16 @@ pub fn shared_sizes() -> Vec<(&'static str, usize, usize)> {
 #[cfg(feature = "pg19")]
 pub fn shared_sizes() -> Vec<(&'static str, usize, usize)> {
     Vec::new()
+}
+
+/// The size with which `ShmemInitStruct` finds the state of the WAL.
+pub fn xlog_shared_size() -> usize {
+    // SAFETY: the function only calculates, from settings of this process.
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+    return unsafe { pg_sys::XLOGShmemSize() };
+    // `SHMEM_ATTACH_UNKNOWN_SIZE`
+    #[cfg(feature = "pg19")]
+    return usize::MAX;
 }
 
 /// The oldest transaction that has an entry in pg_xact.

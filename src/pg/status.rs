@@ -4,7 +4,7 @@
 use biha_core::{Lsn, Position, ServerStatus};
 use pgrx::pg_sys;
 
-use crate::pg::{compat, control, recovery, settings, walreceiver, xlog};
+use crate::pg::{compat, control, recovery, slots, walreceiver, xlog};
 
 /// PostgreSQL's system identifier, which all nodes of a cluster have in common.
 pub fn system_identifier() -> u64 {
@@ -17,7 +17,7 @@ pub fn system_identifier() -> u64 {
 pub fn read(last: &ServerStatus) -> ServerStatus {
     // SAFETY: this is a plain variable, which does not change while the server runs.
     let decodes = unsafe { pg_sys::wal_level } >= pg_sys::WalLevel::WAL_LEVEL_LOGICAL as i32
-        || compat::DECODES_ON_DEMAND && settings::get(c"sync_replication_slots").as_deref() == Some("on");
+        || compat::DECODES_ON_DEMAND && !slots::logical().is_empty();
     if recovery::in_progress() {
         let consistent = last.consistent || recovery::is_consistent();
         // SAFETY: WalRcv lives as long as shared memory, and this only reads single words of it.

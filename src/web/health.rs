@@ -138,6 +138,7 @@ pub fn judge(
         Check::ReadOnly if is_open => has_tags(conditions, seen),
         // A leader that has lost its quorum can still be read.
         Check::ReadOnly if !seen.server.in_recovery && seen.server.accepts_sessions => {
+            has_no_doubtful_rows(seen)?;
             has_tags(conditions, seen)
         }
         Check::ReadOnly => replica(conditions, seen, is_open),
@@ -171,6 +172,13 @@ fn not_primary(seen: &Snapshot) -> String {
 fn has_tags(conditions: &Conditions, seen: &Snapshot) -> Result<(), Diagnostic> {
     let missing = conditions.tags.iter().find(|(name, value)| seen.facts.tags.get(name) != Some(value));
     missing.map_or(Ok(()), |(name, value)| Err(failure!("this node does not have the tag {name}={value}")))
+}
+
+fn has_no_doubtful_rows(seen: &Snapshot) -> Result<(), Diagnostic> {
+    match seen.has_doubtful_rows {
+        true => Err("this node may have rows that the cluster has discarded".into()),
+        false => Ok(()),
+    }
 }
 
 fn accepts(seen: &Snapshot) -> Result<(), Diagnostic> {
@@ -212,9 +220,7 @@ fn follower(conditions: &Conditions, seen: &Snapshot, is_open: bool) -> Result<(
     if let Some(failure) = stalled.and_then(|status| status.describe_probe_failure(status.node)) {
         return Err(failure.into());
     }
-    if seen.awaits_rewind {
-        return Err("this node has rows that the cluster has discarded, and is about to be rewound".into());
-    }
+    has_no_doubtful_rows(seen)?;
     accepts(seen)?;
     match seen.standing {
         standing if standing.allows(Use::ServeReaders) => {}

@@ -210,7 +210,7 @@ impl Cluster {
         let start = match offline.is_empty() {
             true => "All nodes are online.".to_owned(),
             false => format!(
-                "Applications can only read. Start {}, or restore the network connection. If \"bihactl off\" was run there, run \
+                "Applications can only read older data. Start {}, or restore the network connection. If \"bihactl off\" was run there, run \
                  \"bihactl on\".",
                 numbers(&offline, "and")
             ),

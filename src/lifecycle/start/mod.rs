@@ -33,6 +33,7 @@ use crate::files::server_conf::ServerConf;
 use crate::files::{fallback_conf, paths, referee, remove_tree, standby_signal, state_files};
 use crate::pg::intercept::server_tls;
 use crate::pg::{clock, compat, control, settings, xlog};
+use crate::replay::unlogged;
 use crate::settings::{guc, shadows};
 use crate::wal;
 
@@ -66,7 +67,11 @@ pub fn offer_tls() {
     // The controller reports a configuration that cannot be read.
     let config = state_files::files().load_config();
     let is_wanted = config.is_ok_and(|config| config.settings.encryption.is_offered());
-    let [certificate, key] = paths::TLS_FILES;
+    let [certificate, mut key] = paths::TLS_FILES;
+    // A trial start moves no secret, because the running server may be of version 0.7.0.
+    if paths::former_place(paths::KEY).exists() {
+        key = paths::FORMER_KEY;
+    }
     if let Err(error) = server_tls::install(certificate, key, is_wanted) {
         let hint = "While the cluster requires encryption, the other nodes cannot follow this node. Correct the cause, and reload \
                     the configuration.";
@@ -90,6 +95,10 @@ pub fn prepare(first: bool) -> Result<(), Refusal> {
     };
     // A node that starts is finished, even if the bihactl that made it was cut short.
     remove_tree(Path::new(paths::UNFINISHED)).map_err(|e| could_not("remove bihactl's mark", &e))?;
+    // As after a crash, a server is more useful with empty unlogged tables than not at all.
+    if let Err(error) = unlogged::before_start() {
+        report(PgLogLevel::WARNING, format!("could not keep the content of unlogged tables: {error}"), None);
+    }
     standby_signal::write().map_err(|e| could_not("create file \"standby.signal\"", &e))?;
     // PostgreSQL removes the request only at the first start, and would obey it after a crash without an election.
     remove_tree(Path::new(xlog::PROMOTE_FILE))
@@ -246,6 +255,17 @@ pub fn first_status(system_identifier: u64) -> Option<Status> {
         published: clock::boottime(),
         ..Status::default()
     })
+}
+
+/// Whether applications must be refused until the controller knows the end of the WAL.
+pub fn has_doubtful_rows() -> bool {
+    let is_doubtful = || {
+        let control = control::read()?;
+        let hard = state_files::load_state(control.system_identifier).ok()?;
+        let config = state_files::files().load_config().ok()?;
+        Some(config.settings.restore.is_some() || hard.may_have_own_wal(&config, control.timeline))
+    };
+    !referee::is_referee() && is_doubtful().unwrap_or(true)
 }
 
 /// The members in doubt. Health checks need them even if no controller starts.

@@ -27,7 +27,7 @@
 //! | the very end of a commit, PREPARE | [`try_confirm`] | [`confirm`] |
 //!
 //! Statements that cannot be rolled back are checked before they begin ([`statement`]). During a switchover new transactions wait
-//! before their first statement ([`hold`]).
+//! before their first statement ([`hold`]). An application's reads need the lease too ([`readers`]).
 //!
 //! The functions that every transaction calls are together in the section `.text.hot`, because a page of code costs more in cache and
 //! TLB misses than their instructions do.
@@ -67,7 +67,7 @@ use crate::pg::{clock, postmaster, process, wait, xact};
 use crate::session::outcomes;
 use crate::settings::shadows;
 
-pub use readers::admit as admit_client;
+pub use readers::{admit_client, install_function_hook};
 pub use settle::{await_open, settle};
 pub use statement::{
     admit_utility_statement, confirm_utility_statement, hold_utility_statement, install_executor_hook,

@@ -8,7 +8,7 @@ use pgrx::{PgLogLevel, PgSqlErrorCode};
 use crate::board::{self, Status, counts};
 use crate::pg::postmaster;
 use crate::pg::report::ToPostgres;
-use crate::pg::{process, xact};
+use crate::pg::{process, recovery, xact};
 
 const NO_LEADER: &str = "No leader is known now; try again when one has been elected.";
 
@@ -22,7 +22,7 @@ const NOBODY_CHOSEN: &str =
 pub fn refuse_commit(command: &str) -> ! {
     let code = PgSqlErrorCode::ERRCODE_TRANSACTION_ROLLBACK;
     xact::forget_origin_position();
-    raise(code, format!("cannot execute {command}: this node does not accept writes now"))
+    refuse_write(code, command)
 }
 
 /// Refuses a statement before it has done anything.
@@ -32,18 +32,35 @@ pub fn refuse_statement(command: &str) -> ! {
     if !xact::in_subtransaction() {
         xact::forget_origin_position();
     }
+    refuse_write(code, command)
+}
+
+fn refuse_write(code: PgSqlErrorCode, command: &str) -> ! {
+    counts::count_refusal();
     raise(code, format!("cannot execute {command}: this node does not accept writes now"))
 }
 
-/// Ends the session of a client that may not read here (`biha.flw_ro`).
+/// Refuses a statement that would read from a leader that may have been replaced. Several pools discard a connection at this SQLSTATE.
+pub fn refuse_read() -> ! {
+    let message = "this node cannot confirm that it is still the leader".to_owned();
+    raise(PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW, message)
+}
+
+/// Ends the session of a client that may not read here.
 ///
 /// At this SQLSTATE, 57P03 (cannot_connect_now), libpq and other drivers try the next host of their connection string. At
 /// any other one libpq gives up.
 pub fn refuse_reader() -> ! {
-    let why = match board::gate().awaits_rewind.load(Relaxed) {
-        true => "This node has rows that the cluster has discarded, and is about to be rewound.",
+    let why = match board::gate().has_doubtful_rows.load(Relaxed) {
+        true => "This node may have rows that the cluster has discarded.",
         false => "On this node biha.flw_ro is off.",
     };
+    if !recovery::in_progress() {
+        Diagnostic::new("this node refuses clients while it has no quorum")
+            .detail(why)
+            .hint("Connect to another node, or try again later.")
+            .report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW);
+    }
     let leader = board::gate().leader.load(Relaxed);
     let status = board::status();
     Diagnostic::new("this node refuses clients while it is a follower")
@@ -72,7 +89,6 @@ pub fn refuse_held_if_leaving() {
 }
 
 fn raise(code: PgSqlErrorCode, message: String) -> ! {
-    counts::count_refusal();
     let (detail, hint) = explain_refusal().unwrap_or_else(|missing| {
         (missing.to_owned(), "Connect to another node, or try again later.".to_owned())
     });

@@ -58,16 +58,13 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
     unsafe {
         let writes = writes(&*(*query).plannedstmt, flags);
         hold::before_statement(if writes { Statement::Write } else { Statement::Other });
-        // Where the gate is open the node leads. Recovery is tested first, because pgrx checks the thread whenever a setting is read.
-        if recovery::in_progress() && readers::are_unwanted() && !board::gate().seems_open() {
-            before_reading();
-        }
         if writes {
             throttle::pace();
         }
         if writes && !board::gate().seems_open() {
             before_execution(query);
         }
+        readers::before_statement();
         match PREVIOUS.get() {
             Some(Some(previous)) => previous(query, flags),
             _ => standard_ExecutorStart(query, flags),
@@ -80,11 +77,6 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
 fn writes(plan: &pg_sys::PlannedStmt, flags: i32) -> bool {
     (plan.commandType != CmdType::CMD_SELECT || plan.hasModifyingCTE)
         && flags & pg_sys::EXEC_FLAG_EXPLAIN_ONLY as i32 == 0
-}
-
-#[pg_guard]
-unsafe extern "C-unwind" fn before_reading() {
-    readers::admit();
 }
 
 #[pg_guard]
@@ -168,9 +160,14 @@ pub unsafe fn hold_utility_statement(node: *const pg_sys::Node) {
 /// # Safety
 /// `statement` is the planned statement that the hook was called with.
 pub unsafe fn admit_utility_statement(statement: *mut pg_sys::PlannedStmt) -> bool {
-    readers::admit();
     // SAFETY: the caller promises that the statement is valid.
     let node = unsafe { (*statement).utilityStmt };
+    // SAFETY: the node's tag says which struct it is. Only this utility statement returns a table's rows without the executor.
+    if unsafe { (*node).type_ == NodeTag::T_CopyStmt && !(*node.cast::<pg_sys::CopyStmt>()).is_from } {
+        readers::before_statement();
+    } else {
+        readers::admit_on_follower();
+    }
     // SAFETY: a planned utility statement holds a valid node.
     let need = unsafe { need(node) };
     if matches!(need, Need::Open | Need::Lease) {

@@ -29,6 +29,7 @@ mod lead;
 mod membership;
 mod orders;
 mod peers;
+mod readers;
 mod repair;
 mod replay_lag;
 mod requests;

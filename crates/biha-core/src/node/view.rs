@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::config::Mode;
 use crate::message::NodeState;
-use crate::wal::history::{Ancestry, HistoryEntry, ancestry};
+use crate::wal::history::HistoryEntry;
 use crate::{Millis, MissingWal, NodeId, Position, Term};
 
 use super::commit::sync::SyncRule;
@@ -119,21 +119,6 @@ impl Node {
             Role::Candidate(_) => None,
             Role::Follower(_) => self.heard_leader(),
         }
-    }
-
-    /// Has this node of a site rows that the cluster has discarded, and is it about to be rewound? In service mode and in NODE_ERROR it
-    /// is not: somebody may want to read just those. After a restore in place this applies to every follower, and in every state.
-    pub fn awaits_rewind(&self) -> bool {
-        if self.has_discarded_history() {
-            return true;
-        }
-        let (Wal::Stopped { position }, history @ [_, ..]) = (self.wal, self.leader_history()) else {
-            return false;
-        };
-        !self.config.site_of(self.hard.node).is_empty()
-            && ancestry(position, history) != Ancestry::Contained
-            && self.hard.error.is_none()
-            && !self.in_service_mode()
     }
 
     /// The cluster as this node sees it now.

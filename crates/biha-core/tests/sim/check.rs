@@ -257,9 +257,28 @@ impl Cluster {
         if !std::mem::take(&mut self.checks.gates_changed) {
             return;
         }
-        let mut open = self.hosts.values().filter(|h| h.gate > 0 && h.gate_open(now)).map(|h| h.id);
-        if let (Some(first), Some(second)) = (open.next(), open.next()) {
+        let open = self.hosts.values().filter(|h| h.gate > 0 && h.gate_open(now)).map(|h| h.id);
+        if let [first, second, ..] = open.collect::<Vec<_>>()[..] {
             let text = format!("the gates of n{first} and n{second} are open at {now}");
+            self.checks.violation(Rule::S2, text);
+        }
+        self.check_readers();
+    }
+
+    /// Checks that no node takes its rows for current while another node acknowledges commits. A forced quorum overrides this.
+    fn check_readers(&mut self) {
+        let now = self.now;
+        let Some(open) = self.hosts.values().find(|h| h.gate > 0 && h.gate_open(now)) else { return };
+        let epoch = open.disk.config.version.epoch;
+        let serves_readers = |host: &&Host| {
+            let leads = |node: &Node| {
+                node.config().version.epoch == epoch && host.clock.local(now) < node.leads_until()
+            };
+            host.id != open.id && !host.frozen && host.controller.as_ref().is_some_and(leads)
+        };
+        if let Some(other) = self.hosts.values().find(serves_readers) {
+            let text =
+                format!("n{} serves readers while the gate of n{} is open at {now}", other.id, open.id);
             self.checks.violation(Rule::S2, text);
         }
     }

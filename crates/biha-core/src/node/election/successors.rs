@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use crate::NodeId;
 use crate::config::Member;
 
+use crate::node::lead::Leader;
 use crate::node::{Node, Role};
 
 impl Node {
@@ -20,20 +21,24 @@ impl Node {
         if leader.ongoing_handover.is_some() {
             return true;
         }
-        // As long as no quorum has the newest configuration, the others may elect by an older one.
-        let unsettled = leader.change.as_ref().filter(|change| !change.is_on_quorum());
-        let older = unsettled.into_iter().flat_map(|change| &change.old);
-        let others: BTreeSet<NodeId> = older
-            .chain([&self.config])
-            .flat_map(|config| config.voters())
-            .filter(|id| *id != self.hard.node)
-            .collect();
-        if others.iter().all(|id| self.peers.get(id).is_some_and(|peer| peer.ended)) {
-            return false;
-        }
+        let has_ended = |id: &NodeId| self.peers.get(id).is_some_and(|peer| peer.ended);
+        !self.other_voters(leader).iter().all(has_ended) && self.is_replaceable(leader)
+    }
+
+    /// Whether the other members could elect a leader without this leader's vote, if they all ran.
+    pub(in crate::node) fn is_replaceable(&self, leader: &Leader) -> bool {
+        let others = self.other_voters(leader);
         let may_lead = |id: &NodeId| self.config.members.get(id).is_some_and(Member::is_electable);
         let enough = others.len() >= self.config.nquorum() || self.config.stale_quorums;
-        unsettled.is_some() || enough && others.iter().any(may_lead)
+        let is_unsettled = leader.change.as_ref().is_some_and(|change| !change.is_on_quorum());
+        is_unsettled || enough && others.iter().any(may_lead)
+    }
+
+    /// As long as no quorum has the newest configuration, the others may elect by an older one.
+    fn other_voters(&self, leader: &Leader) -> BTreeSet<NodeId> {
+        let unsettled = leader.change.as_ref().filter(|change| !change.is_on_quorum());
+        let configs = unsettled.into_iter().flat_map(|change| &change.old).chain([&self.config]);
+        configs.flat_map(|config| config.voters()).filter(|id| *id != self.hard.node).collect()
     }
 
     /// Takes note of proof that a member's controller has ended, or that it lives.
