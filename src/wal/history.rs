@@ -36,7 +36,8 @@ pub fn timelines_in(directory: &Path) -> io::Result<Vec<Timeline>> {
     Ok(found)
 }
 
-fn without_ancestors(timeline: Timeline) -> Vec<HistoryEntry> {
+/// The history of a timeline whose ancestors are not known.
+pub fn without_ancestors(timeline: Timeline) -> Vec<HistoryEntry> {
     vec![HistoryEntry { timeline, fork: Lsn(0) }]
 }
 

@@ -20,7 +20,8 @@ use crate::{lifecycle, wal};
 
 /// Readers are kept away until the result is known, so the agent checks for it often.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// After attempts have failed for so long, the node works without restrictions until one succeeds.
+/// After its attempts have failed for so long, a leader works without restrictions. The followers with which it must compare itself may
+/// need a copy of its data first.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_RETRY: Duration = Duration::from_millis(250);
 const MAX_RETRY: Duration = Duration::from_secs(60);
@@ -64,7 +65,9 @@ impl RepairVerifier {
                 self.start(status);
             }
         }
-        (repair_check() == RepairCheck::Pending).then_some(POLL_INTERVAL)
+        let is_stuck =
+            self.failures.as_ref().is_some_and(|failures| failures.since.elapsed() > FAILURE_TIMEOUT);
+        (repair_check() == RepairCheck::Pending && !is_stuck).then_some(POLL_INTERVAL)
     }
 
     fn start(&mut self, status: &Status) {
@@ -115,7 +118,7 @@ impl RepairVerifier {
             Ok(RepairVerdict::Incomplete(reason)) => reason,
             Err(error) => error.to_string(),
         };
-        if failing_for >= FAILURE_TIMEOUT {
+        if failing_for >= FAILURE_TIMEOUT && !recovery::in_progress() {
             postpone(obstacle);
         } else {
             log!("the verification of this node's repair will be repeated: {obstacle}");

@@ -1,4 +1,4 @@
-//! Keeps what a rewind or a re-clone is about to overwrite ([`crate::files::replaced`]).
+//! Keeps what a rewind, a trim or a re-clone is about to overwrite ([`crate::files::replaced`]).
 //!
 //! pg_rewind replaces the pages that this node's WAL mentions since the last common checkpoint, cuts each relation to the source's length,
 //! and copies all other files (`decide_file_action` in filemap.c). So the set of a rewind has that WAL, the ends of the longer
@@ -71,9 +71,9 @@ pub struct Overwritten {
 }
 
 impl Overwritten {
-    /// `None` if nothing is to be kept.
+    /// `None` if nothing is to be kept. A trim has no source, and cuts no relation.
     pub fn list(
-        source: &Lengths,
+        source: Option<&Lengths>,
         footprint: &Footprint,
         discarded: Option<&(Discarded, ControlFile)>,
     ) -> Result<Option<Overwritten>, RepairFailure> {
@@ -94,7 +94,7 @@ impl Overwritten {
     }
 
     fn read(
-        source: &Lengths,
+        source: Option<&Lengths>,
         footprint: &Footprint,
         Discarded { fork, common, end, .. }: &Discarded,
     ) -> io::Result<Overwritten> {
@@ -137,11 +137,12 @@ impl Overwritten {
             whole.into_iter().filter(|file| file.is_file()).map(|file| (file, 0)).collect();
         let (mut shared, mut removed) = (Vec::new(), Vec::new());
         for file in relations {
-            let Some(&length) = source.get(&file) else {
+            let own = file.metadata()?.len();
+            let Some(length) = source.map_or(Some(own), |lengths| lengths.get(&file).copied()) else {
                 removed.push(file);
                 continue;
             };
-            let (length, own) = (length - length % block::SIZE as u64, file.metadata()?.len());
+            let length = length - length % block::SIZE as u64;
             if length < own {
                 changed.push((file.clone(), length));
             }

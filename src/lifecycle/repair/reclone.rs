@@ -260,9 +260,10 @@ fn keep_slots_and_wal(
     end: Position,
 ) -> Result<Option<Kept>, Failure> {
     // Without its own history file, all WAL of this node counts as lost, so that the loss is recorded.
-    let own = history::read_as_postgresql_in(&data.join(wal::DIR), end.timeline);
-    let histories = own.and_then(|own| Ok((own, history::read_in(&new.join(wal::DIR), timeline)?)));
-    let fork = histories.map(|(own, leader)| history::fork(&own, end.lsn, &leader)).unwrap_or_else(|error| {
+    let own = history::read_in(&data.join(wal::DIR), end.timeline)
+        .unwrap_or_else(|_| history::without_ancestors(end.timeline));
+    let leaders = history::read_in(&new.join(wal::DIR), timeline);
+    let fork = leaders.map(|leader| history::fork(&own, end.lsn, &leader)).unwrap_or_else(|error| {
         warn_could_not("check whether there is WAL that only this node has", &error);
         None
     });

@@ -91,7 +91,7 @@ fn copy_leader() {
             Err(Failure::Stopped) => postmaster::exit(0),
         };
         let hint = "The re-clone will be retried. The server starts when it has succeeded. If the members' password has \
-                    changed meanwhile, copy pg_biha/pgpass from the leader.";
+                    changed meanwhile, copy pg_biha/secrets/pgsql_tmp/pgpass from the leader.";
         report(PgLogLevel::WARNING, format!("could not re-clone this node: {text}"), Some(hint));
         let missing_space = MissingSpace::new(needed);
         pause();

@@ -100,8 +100,8 @@ fn prepare_against(data: &DataDirectory, conninfo: &str) -> Result<Prepared, Not
     // Check that the files of this node and the WAL of the source lead to a consistent database.
     let control = control::read()
         .ok_or_else(|| RepairFailure { text: "the control file is corrupt".into(), transient: false })?;
-    check_restartpoint(control.checkpoint, fork, &search)?;
     let checkpoint = pg_rewind_output::common_checkpoint(&search.log);
+    check_restartpoint(control.checkpoint, checkpoint, fork, &search)?;
     let common_wal = CommonWal::find(fork, checkpoint, &control).unwrap_or_default();
     let first_needed_segment = match common_wal.first_copied {
         0 => xlog::segment_size().containing(fork.lsn),
@@ -120,7 +120,8 @@ fn prepare_against(data: &DataDirectory, conninfo: &str) -> Result<Prepared, Not
 
     // List what pg_rewind will overwrite, and the hint bits that it will overlook.
     let (lengths, demand) = measure(data.path(), &source, &common_wal).map_err(unless_stopped)?;
-    let overwritten = Overwritten::list(&lengths, &footprint, discarded.as_ref()).map_err(unless_stopped)?;
+    let overwritten =
+        Overwritten::list(Some(&lengths), &footprint, discarded.as_ref()).map_err(unless_stopped)?;
     let listing_error = |error| disk_error("list what the discarded WAL has changed", &error);
     let outcomes = match discarded {
         Some((wal, file)) => LostOutcomes::find(wal, &file).map_err(listing_error)?,
@@ -163,8 +164,13 @@ fn check_preconditions(data: &DataDirectory, source: &Source<'_>) -> Result<Stan
 /// Fails unless the data files, whose last checkpoint is `own`, are known to have all changes before the last common checkpoint.
 ///
 /// Recovery that never became consistent may have skipped its restartpoints. pg_rewind would lose the changes since the last one.
-fn check_restartpoint(own: Lsn, fork: Position, search: &Ending) -> Result<(), RepairFailure> {
-    match pg_rewind_output::common_checkpoint(&search.log) {
+fn check_restartpoint(
+    own: Lsn,
+    common: Option<Position>,
+    fork: Position,
+    search: &Ending,
+) -> Result<(), RepairFailure> {
+    match common {
         Some(common) if own < common.lsn => {
             let text = "the data files are older than the last checkpoint that this node has in common with the source";
             Err(RepairFailure { text: text.into(), transient: false })
@@ -215,7 +221,8 @@ mod tests {
             let status = "an exit status".to_owned();
             let search =
                 Ending { log: log.to_owned(), success, status, killed: false, stop: false, given_up: None };
-            assert_eq!(check_restartpoint(Lsn(own), fork, &search).is_ok(), passes, "{own:X} {log}");
+            let common = pg_rewind_output::common_checkpoint(log);
+            assert_eq!(check_restartpoint(Lsn(own), common, fork, &search).is_ok(), passes, "{own:X} {log}");
         }
     }
 }

@@ -10,13 +10,18 @@ use biha_core::wal::SegmentSize;
 use biha_core::{Diagnostic, Position, Repaired};
 
 use super::disk_error::disk_error;
-use super::{keep_lost_wal, result};
+use super::disk_space::Demand;
+use super::keep_lost_wal::{self, Kept};
+use super::keep_replaced::Overwritten;
+use super::result;
 use crate::files::pause_point;
-use crate::files::{self, slot_directory, sync_directory};
+use crate::files::{self, replaced, slot_directory, sync_directory};
 use crate::lifecycle::messages::log;
+use crate::lifecycle::restart::signals::operator_stop_came;
 use crate::pg::control::{self, ControlFile, State};
 use crate::pg::xlog;
 use crate::wal::footprint::Footprint;
+use crate::wal::lost_outcomes::Discarded;
 use crate::wal::{self, archive_status, summaries, tail};
 
 /// Whether this standby has provably never replayed past `fork`. pg_rewind would then find nothing to do, so `biha.autowaltrim` does
@@ -55,10 +60,15 @@ fn drop_slots() -> io::Result<()> {
 pub fn discard_after(fork: Position) {
     let run = |data: &Path| {
         pause_point::reach("trim-save");
-        if keep_lost_wal::keep_before("the rewind", data, fork.timeline, fork).is_err() {
+        let Ok(saved_wal) = keep_lost_wal::keep_before("the rewind", data, fork.timeline, fork) else {
+            return Ok(false);
+        };
+        let (footprint, discarded) = Footprint::extended(fork);
+        footprint.save()?;
+        keep_commits(data, &footprint, discarded, saved_wal.as_ref().map(Kept::directory))?;
+        if operator_stop_came() {
             return Ok(false);
         }
-        Footprint::extended(fork).0.save()?;
         pause_point::reach("trim-cut");
         let removed = summaries::discard_after(&data.join(wal::DIR), fork)?;
         if removed > 0 {
@@ -77,6 +87,27 @@ pub fn discard_after(fork: Position) {
         }
         Err(error) => result::write(Err(&disk_error("discard the WAL after the fork", &error))),
     }
+}
+
+/// Keeps the same data as before pg_rewind, if the WAL has commits. The discarded WAL alone does not show their rows. A delayed follower
+/// keeps nothing, because its files may be older than the last checkpoint before the fork.
+fn keep_commits(
+    data: &Path,
+    footprint: &Footprint,
+    discarded: Option<Discarded>,
+    saved_wal: Option<&Path>,
+) -> io::Result<()> {
+    let discarded = discarded.filter(|wal| !wal.revocable.is_empty());
+    let Some(discarded) = discarded.zip(control::read().filter(ControlFile::needs_crash_recovery)) else {
+        return Ok(());
+    };
+    let listed =
+        Overwritten::list(None, footprint, Some(&discarded)).map_err(|why| io::Error::other(why.text))?;
+    if let Some(files) = listed {
+        replaced::count_repair(data)?;
+        files.keep(data, saved_wal, &Demand::default());
+    }
+    Ok(())
 }
 
 /// Ends the WAL of the timeline at `end`. The newest files are removed first, so that an interruption leaves no gap.

@@ -18,6 +18,7 @@ use crate::repair_source::{
     builder, change_a_value, create_invoices, damage_files, fail_over, lose_a_table,
     lose_changes_of_all_pages, stay_away,
 };
+use crate::wal_trimming;
 
 const VERIFICATION: &str = include_str!("../../../../docs/operate/verification.md");
 const PAID: &str = "SELECT count(*) FROM invoice WHERE is_paid";
@@ -81,6 +82,22 @@ fn a_page_that_a_rewind_has_replaced_is_restored_after_later_writes_and_a_reclon
         leader.query("CHECKPOINT")?;
         reclone(cluster, cluster.node(1))?;
         expect_all_paid(cluster, "0001-rewind")
+    });
+}
+
+#[test]
+fn commits_that_an_asynchronous_failover_has_lost_are_restored_after_a_trim() {
+    run(test_name!(), wal_trimming::builder(), &fault_lines(), |cluster, _| {
+        make_leader(cluster, 1)?;
+        wal_trimming::create_tables(cluster)?;
+        let old = wal_trimming::crash_after(
+            cluster,
+            &["INSERT INTO t (n) SELECT 42 FROM generate_series(1, 100)"],
+        )?;
+        wal_trimming::expect_trimmed(&wal_trimming::rejoin(cluster, old)?)?;
+        let found = query_set(cluster, "0001-rewind", "SELECT count(*) FROM t WHERE n = 42")?;
+        ensure!(found == "100", "the replaced data has {found} of the lost rows");
+        Ok(())
     });
 }
 

@@ -29,6 +29,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use biha_io::replaced::{MANIFEST, Set};
 use biha_io::secret_text::SecretText;
 use clap::Args;
 
@@ -41,6 +42,7 @@ use self::sequences::Sequence;
 use crate::checks::{self, Findings};
 use crate::connect::{self, Connect};
 use crate::datadir::DataDir;
+use crate::hint::bihactl;
 use crate::local_server::LocalServer;
 use crate::outcome::{Advice, failed, incomplete, refused};
 use crate::secret;
@@ -100,13 +102,7 @@ pub fn run(args: &Lost) -> Result<()> {
     check_output(&output, &node)?;
     let branch = Branch::find(&node, args.wal.as_deref())?;
     if branch.is_saved && args.from_backup.is_none() {
-        return Err(refused(
-            "this node has been rewound, so a base backup from before the failover is needed",
-        )
-        .hint(
-            "Add --from-backup with a command \
-             that restores it, such as: --from-backup 'cp -a /backups/monday/. %d'",
-        ));
+        return Err(refusal_without_backup(&node.pgdata, &branch));
     }
     if args.from_backup.is_some() && !copy::tablespaces(&node.pgdata).is_empty() && !args.yes {
         ui::warn(
@@ -131,6 +127,24 @@ pub fn run(args: &Lost) -> Result<()> {
     if summary.gaps.is_empty() { Ok(()) } else { Err(incomplete("the result is incomplete")) }
 }
 
+fn refusal_without_backup(pgdata: &Path, branch: &Branch) -> anyhow::Error {
+    let refusal = refused("this node has been rewound, so a base backup from before the failover is needed")
+        .hint("Add --from-backup with a command that restores it, such as: --from-backup 'cp -a /backups/monday/. %d'");
+    let has_branch = |set: &Set| {
+        let manifest = MANIFEST.within(&set.path).read().ok().flatten();
+        manifest.is_some_and(|manifest| {
+            (manifest.fork, manifest.end.timeline) == (branch.fork.lsn, branch.timeline)
+        })
+    };
+    match Set::all(pgdata).unwrap_or_default().into_iter().rfind(has_branch) {
+        Some(set) => refusal.hint(format!(
+            "Without a backup, read the lost rows on a separate server: {}",
+            bihactl("restore --from-replaced").arg(&set.path).option("-p", "5999").elsewhere()
+        )),
+        None => refusal,
+    }
+}
+
 fn check_output(output: &Path, node: &LocalServer) -> Result<()> {
     let existing = output.ancestors().find_map(|path| fs::canonicalize(path).ok()).unwrap_or_default();
     let mut of_node = copy::tablespaces(&node.pgdata).into_iter().chain(fs::canonicalize(&node.pgdata));
@@ -147,7 +161,7 @@ fn check_output(output: &Path, node: &LocalServer) -> Result<()> {
 fn recover(args: &Lost, node: &LocalServer, branch: &Branch, output: &Path) -> Result<Summary> {
     let mut login = connect::login(&args.connect)?;
     if login.user == MEMBER_USER {
-        (login.user, login.password) = (os_user(), None);
+        login = login.for_user(os_user());
     }
     // A diverged node does not have the cluster's rows.
     login.hosts.retain(|_| branch.is_saved && branch.leader.is_some() || args.connect.host.is_some());
