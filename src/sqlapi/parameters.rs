@@ -289,8 +289,7 @@ fn validate(name: &str, value: &str, scope: Scope) {
 }
 
 fn check_size(parameters: &Parameters) {
-    /// PostgreSQL's time to read custom parameters grows with the square of their number.
-    const MAX_COUNT: usize = 5000;
+    use biha_core::parameters::MAX_COUNT;
     let count = parameters.all.len() + parameters.leader.len() + parameters.follower.len();
     if count > MAX_COUNT {
         error_with_detail(

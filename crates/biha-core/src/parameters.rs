@@ -92,6 +92,8 @@ pub fn rule_block(rules: &[String]) -> String {
 /// node's Unix-domain socket.
 pub const CONNECTION_TYPES: [&str; 5] = ["host", "hostssl", "hostnossl", "hostgssenc", "hostnogssenc"];
 
+/// The most parameters. PostgreSQL's time to read custom parameters grows with the square of their number.
+pub const MAX_COUNT: usize = 5000;
 /// The most bytes of JSON.
 pub const MAX_SIZE: usize = 4 << 20;
 /// The same up to biha 0.6.0. Such a follower cannot try a larger proposal, and as the leader it could change nothing. It is also the most

@@ -247,6 +247,29 @@ fn a_node_applies_only_what_it_can_start_with() {
 }
 
 #[test]
+fn a_rule_is_not_reported_as_removed_while_a_node_has_its_own_copy() {
+    const RULE: &str = "host postgres report 192.0.2.7/32 trust";
+    run(test_name!(), Cluster::builder().nodes(2), &failover_lines(), |cluster, _| {
+        let leader = cluster.leader()?;
+        let follower = cluster.others(leader.id)[0];
+        let file = cluster.directory.join("wanted.conf").display().to_string();
+        let apply = ["apply", "-f", &file];
+        fs::write(&file, format!("[pg_hba]\nhost all postgres all trust\n{RULE}"))?;
+        change(cluster, leader, &apply)?;
+        follower.append("pg_hba.conf", &format!("{}  # imported\n", RULE.replace(' ', "\t")))?;
+
+        fs::write(&file, "[pg_hba]\nhost all postgres all trust")?;
+        let (code, said) = settings(cluster, leader, &apply)?;
+        let place = format!("pg_hba.conf of node {}: {RULE}", follower.id);
+        ensure!(code == Some(1) && said.contains(&place), "{said}");
+        follower.edit("pg_hba.conf", |rules| {
+            rules.lines().filter(|line| !line.ends_with("# imported")).collect::<Vec<_>>().join("\n")
+        })?;
+        change(cluster, leader, &apply)
+    });
+}
+
+#[test]
 fn client_rules_reach_all_nodes_and_lock_nobody_out() {
     let mut lines = failover_lines();
     lines.push(expect("ERROR:  node * cannot use these parameters", "a rule has a mistake"));

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::cluster_settings::{Difference, Setters, Shown, Wanted, read_config};
 use super::nodes::{self, NodeSettings};
-use super::{Changing, Cluster, input, logins, show, superuser};
+use super::{Changing, Cluster, input, logins, removed_rules, show, superuser};
 use crate::conf::{Change, LOWERED_LIMITS, Parameters};
 use crate::hint::bihactl;
 use crate::outcome::{Advice, failed, is_refusal, refused};
@@ -19,7 +19,12 @@ use crate::{report, ui};
 
 /// Changes only the parameters; see [`store`].
 pub fn run(args: &Changing, make: impl FnOnce(&mut Client, Version) -> Result<Parameters>) -> Result<()> {
-    store(args, make).map(drop)
+    store(args, false, make).map(drop)
+}
+
+/// Stores an earlier version again.
+pub fn roll_back(args: &Changing, version: i32) -> Result<()> {
+    store(args, true, |leader, _| Ok(parameters::numbered(leader, version)?.parameters)).map(drop)
 }
 
 /// Checks the settings, changes the parameters if there is a `make`, and then changes the settings. The parameters come first,
@@ -30,7 +35,7 @@ pub fn with_settings(
     make: Option<impl FnOnce(&mut Client, Version) -> Result<Parameters>>,
 ) -> Result<()> {
     let setters = (!settings.is_empty()).then(|| Setters::prepare(&args.connect, settings)).transpose()?;
-    let stored = make.map(|make| store(args, make)).transpose();
+    let stored = make.map(|make| store(args, false, make)).transpose();
     let Some(mut setters) = setters else { return stored.map(drop) };
     let parameters =
         stored.inspect_err(|_| ui::note("the cluster settings were not changed"))?.unwrap_or_default();
@@ -69,21 +74,23 @@ fn with_progress(error: &Error, has_new_parameters: bool, setters: &Setters) -> 
 /// changes are locked out.
 fn store(
     args: &Changing,
+    is_undo: bool,
     make: impl FnOnce(&mut Client, Version) -> Result<Parameters>,
 ) -> Result<Vec<Change>> {
     let (mut cluster, superuser) = reach_as_superuser(args)?;
     if !args.dry_run {
-        warn_if_commits_wait(&mut cluster)?;
+        warn_if_commits_wait(&mut cluster);
     }
     let current = parameters::begin(&mut cluster.leader)?;
     let wanted = make(&mut cluster.leader, current.clone())?;
+    let changes = current.parameters.changes_to(&wanted);
+    removed_rules::check(&cluster, &changes, is_undo)?;
     if args.dry_run {
         // The server then puts nothing in force.
         cluster.leader.batch_execute("SET LOCAL bihactl.dry_run = on")?;
     }
     let changed = parameters::apply(&mut cluster.leader, &wanted)?;
     let is_stored = changed && !args.dry_run;
-    let changes = current.parameters.changes_to(&wanted);
     if is_stored && changes.iter().any(|change| matches!(change, Change::Rules { .. })) {
         let tried = logins::require_unbroken(&mut cluster, (!args.force).then_some(&superuser));
         // The end of the session would take the rules back too, but perhaps only after this command has ended.
@@ -127,14 +134,14 @@ fn store(
     Ok(changes)
 }
 
-/// Says why the command is about to wait. That is no reason for a refusal, because a parameter may be the cause.
-fn warn_if_commits_wait(cluster: &mut Cluster) -> Result<()> {
-    let problems = health::listed(&mut cluster.leader, &cluster.view)?;
+/// Says why the command is about to wait. That is no reason for a refusal, because a parameter may be the cause. Neither is a list of
+/// problems that cannot be read.
+fn warn_if_commits_wait(cluster: &mut Cluster) {
+    let problems = health::listed(&mut cluster.leader, &cluster.view).unwrap_or_default();
     if let Some(problem) = problems.iter().find(|problem| problem.is(Code::CommitsWaiting)) {
         let text = format!("a change of the cluster parameters is a commit, and {}", problem.detail);
         ui::warn(&text, &health::remedy(problem));
     }
-    Ok(())
 }
 
 /// No session stays open while the operator edits. The file is kept if its content cannot be applied.

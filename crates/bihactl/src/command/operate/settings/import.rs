@@ -47,6 +47,9 @@ pub fn from_leader(leader: &mut Client, mut parameters: Parameters) -> Result<Pa
     }
     ui::note(&format!("these settings remain in each node's own files: {}", skipped.join(", ")));
     ui::note("local rules and the members' rules remain in each node's own pg_hba.conf");
+    ui::note(
+        "so do the originals of the imported rules; delete such a line on every node before you remove its rule",
+    );
     Ok(parameters)
 }
 

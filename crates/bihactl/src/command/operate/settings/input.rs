@@ -8,6 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use biha_core::Diagnostic;
+use biha_core::parameters::MAX_COUNT;
 
 use super::cluster_settings::{Wanted, is_cluster_setting};
 use crate::conf::{NodeValue, Parameters, Role};
@@ -46,6 +47,13 @@ pub fn read(file: &Path) -> Result<(Parameters, Wanted)> {
         settings.set(Role::All, Some(*id), name, Some(value))?;
     }
     parameters.retain(|name, _| !is_cluster_setting(name));
+    let count: usize = Role::EACH.into_iter().map(|role| parameters.of(role).count()).sum();
+    if count > MAX_COUNT {
+        return Err(refused(format!(
+            "there are too many cluster parameters: {count}, and the limit is {MAX_COUNT}"
+        ))
+        .hint("Keep the others in a file that postgresql.conf includes on each node."));
+    }
     Ok((parameters, settings))
 }
 

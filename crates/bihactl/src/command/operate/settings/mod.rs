@@ -6,6 +6,7 @@ mod import;
 mod input;
 mod logins;
 mod nodes;
+mod removed_rules;
 mod rollback;
 mod show;
 mod superuser;

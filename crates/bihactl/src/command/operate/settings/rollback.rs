@@ -15,11 +15,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub fn run(args: &Changing, version: i32) -> Result<()> {
     let login = connect::login(&args.connect)?;
     if args.dry_run || can_commit(&login) {
-        return change::run(args, |leader, _| Ok(parameters::numbered(leader, version)?.parameters));
+        return change::roll_back(args, version);
     }
     let (mut client, _) = superuser::open(&args.connect, &login, superuser::HINT, Login::connect)?;
     if client.query_one("SELECT to_regproc('biha.rollback_parameters') IS NULL", &[])?.get(0) {
-        return change::run(args, |leader, _| Ok(parameters::numbered(leader, version)?.parameters));
+        return change::roll_back(args, version);
     }
     without_commit(args, &mut client, version)
 }
