@@ -111,6 +111,7 @@ struct Agent {
 
 impl Agent {
     fn new() -> Self {
+        crate::files::last_verification::publish();
         Agent {
             receiving: receive::Receiving::new(),
             referee_wal: referee::receives_wal().then(RefereeWal::new),

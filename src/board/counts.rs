@@ -200,12 +200,20 @@ pub fn note_events<'a>(new: impl IntoIterator<Item = &'a EventRecord>) {
     let mut records = events();
     records.extend(new.into_iter().cloned());
     records.sort_by_key(|record| record.at);
-    let mut count = records.len().min(EVENTS);
+    let mut count = EVENTS;
     // An event's cause may be long. So as many events are kept as there is space for.
-    while !NOTED.try_store(&records[records.len() - count..]) {
+    while !NOTED.try_store(&newest(&records, count)) && count > 0 {
         count /= 2;
     }
     latches().wake_web();
+}
+
+/// The last `count` events, and the last change of leader however old it is.
+fn newest(records: &[EventRecord], count: usize) -> Vec<EventRecord> {
+    let first = records.len().saturating_sub(count);
+    let change = records.iter().rposition(|record| record.event.begins_leadership());
+    let older_change = change.filter(|index| *index < first).map(|index| &records[index]);
+    older_change.into_iter().chain(&records[first..]).cloned().collect()
 }
 
 /// The newest events that this node knows of, the oldest first.

@@ -8,6 +8,7 @@ use biha_core::{
     MissingWal, NodeError, NodeId, NodeState, Position, ProbeFailure, ReplayOutlook, Stamp, Standing,
     SyncRule, Term, ancestry,
 };
+use biha_health::verification::Summary;
 use pgrx::{PgLwLock, pg_shmem_init};
 use serde::{Deserialize, Serialize};
 
@@ -90,6 +91,8 @@ pub struct Status {
     pub impairment: Option<Impairment>,
     /// On a follower: how many commits on the leader have lowered `synchronous_commit`.
     pub leaders_lowered_commits: u64,
+    /// The newest comparison of the nodes' data that any member knows, without its detail.
+    pub last_comparison: Option<Summary>,
     /// See [`biha_core::Node::standbys_without_replay`].
     pub standbys_without_replay: BTreeSet<NodeId>,
     /// On the leader: the members to which a switchover would have to wait, each with the reason.

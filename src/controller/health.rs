@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use biha_core::{Envelope, Goodbye, Impairment, Lossless, Message, Millis, NodeId, View};
 use biha_health::incidents::Incidents;
+use biha_health::verification::Summary;
 use biha_health::{Code, Problem, Severity, clients, keep_start_times, merge};
 use serde::{Deserialize, Serialize};
 
@@ -35,6 +36,8 @@ struct Report {
     failed_version: Option<i32>,
     /// Only those of the leader count.
     durability: Observations,
+    /// See [`board::verification::last_comparison`].
+    last_comparison: Option<Summary>,
 }
 
 #[derive(Default)]
@@ -48,6 +51,14 @@ pub(super) struct Health {
 }
 
 impl Health {
+    /// The newest comparison of the nodes' data that any member knows. A referee, or a node that was down, has missed it.
+    pub(super) fn last_comparison(&self) -> Option<Summary> {
+        let reported = self.received.values().filter_map(|(_, report)| report.last_comparison.clone());
+        reported
+            .chain(board::verification::last_comparison())
+            .max_by_key(|summary| (summary.finished_at, summary.different, summary.not_compared))
+    }
+
     /// Whether a member reports this problem of itself; `None` if no report of that member is known.
     pub(super) fn reports(&self, id: NodeId, code: Code) -> Option<bool> {
         Some(
@@ -172,6 +183,7 @@ impl Controller {
             incidents: self.incidents.record().clone(),
             passes_probe: self.probe.passes(),
             failed_version: board::parameters::own_failure(),
+            last_comparison: board::verification::last_comparison(),
             durability: Observations {
                 impairment: status.impairment,
                 lowered_commits: board::commits().lowered.load(SeqCst),

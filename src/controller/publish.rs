@@ -174,6 +174,7 @@ impl Controller {
             discarded_wal: view.discarded_wal,
             predecessors_seal: view.predecessors_seal,
             impairment: durability.impairment,
+            last_comparison: self.health.last_comparison(),
             leaders_lowered_commits: durability.lowered_commits,
             standbys_without_replay: self.node.standbys_without_replay(),
             switchover_obstacles: self.node.switchover_obstacles(),

@@ -6,6 +6,7 @@ pub use biha_health::verification::Summary;
 use biha_io::record::{Class, Record};
 
 use super::paths;
+use crate::board;
 
 const RECORD: Record<Summary> = Record::json(paths::LAST_VERIFICATION, Class::Evidence);
 
@@ -19,7 +20,16 @@ pub fn record(summary: &Summary) -> io::Result<()> {
     if summary.different == 0 && summary.not_compared > 0 && read().is_some_and(|last| last.different > 0) {
         return Ok(());
     }
-    RECORD.store(summary)
+    RECORD.store(summary)?;
+    board::verification::set_last_comparison(summary);
+    Ok(())
+}
+
+/// Copies the stored result to shared memory.
+pub fn publish() {
+    if let Some(summary) = read() {
+        board::verification::set_last_comparison(&summary);
+    }
 }
 
 #[cfg(test)]

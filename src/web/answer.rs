@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
 use hyper::body::Incoming;
-use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue};
+use hyper::header::{ALLOW, CACHE_CONTROL, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
@@ -13,17 +13,14 @@ use super::connection::{Answerer, Content, Peer};
 use super::health::{self, Check, Conditions};
 use super::metrics::{self, Now};
 use super::response::{JSON, answer};
-use super::route::{self, File, Subject};
+use super::route::{self, Subject};
 use super::shared::Shared;
 use super::snapshot::Snapshot;
-use super::{admin, events, patroni, patroni_metrics, routing};
+use super::{admin, events, page, patroni, patroni_metrics, routing};
 use crate::board;
 use crate::pg::clock;
 
 const READING: [Method; 3] = [Method::GET, Method::HEAD, Method::OPTIONS];
-/// The status page may load its own files only, and no other page may show it in a frame.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
-                      frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
 impl Answerer for Arc<Shared> {
     async fn answer(&self, request: Request<Incoming>, peer: &Peer) -> Response<Content> {
@@ -58,7 +55,7 @@ async fn to(shared: &Arc<Shared>, request: &Request<Incoming>, peer: &Peer) -> R
             answer(StatusCode::OK, JSON, patroni::cluster(&seen, board::gate().is_open()).to_string())
         }
         Some(Subject::Problems) => {
-            answer(StatusCode::OK, JSON, events::problems(&*shared.fresh_details().await).to_string())
+            answer(StatusCode::OK, JSON, page::problems(&*shared.fresh_details().await).to_string())
         }
         Some(Subject::History) => history(shared).await,
         Some(Subject::Config) => match patroni::config(&*shared.fresh().await) {
@@ -73,18 +70,13 @@ async fn to(shared: &Arc<Shared>, request: &Request<Incoming>, peer: &Peer) -> R
         }
         Some(Subject::Events) => live(events::stream(shared)),
         Some(Subject::Routing) => live(routing::answer(shared, peer)),
-        Some(Subject::File(file)) => page(file),
+        Some(Subject::File(file)) => page::file(file),
+        Some(Subject::PageData) => page::current_data(&*shared.fresh_details().await),
         None => answer(StatusCode::NOT_FOUND, JSON, error("not found; see docs/reference/http.md")),
     };
     if *method != Method::GET {
         *response.body_mut() = Content::Whole(None);
     }
-    response
-}
-
-fn page(file: &File) -> Response<Content> {
-    let mut response = answer(StatusCode::OK, file.kind, file.text.to_owned());
-    response.headers_mut().insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
     response
 }
 

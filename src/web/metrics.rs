@@ -7,7 +7,6 @@ use std::fmt::{Display, Write};
 use biha_core::{MaxLoss, NodeState, ProbeFailure};
 use biha_health::{Code, Severity};
 
-use super::last_verification;
 use super::snapshot::Snapshot;
 use crate::board::counts::{CHANGES, Distribution, KINDS, ROUND_TRIPS, STEP_TIMES, STEPS};
 use crate::board::verification::RepairCheck;
@@ -540,7 +539,7 @@ fn changes(page: &mut Page, seen: &Snapshot) {
 }
 
 fn verification(page: &mut Page, seen: &Snapshot) {
-    let last = last_verification::get();
+    let last = seen.details.verification.clone();
     let name = "verification_result";
     page.family(
         name,

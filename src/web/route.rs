@@ -27,6 +27,8 @@ pub enum Subject {
     Routing,
     /// A file of the status page.
     File(&'static File),
+    /// What the status page shows.
+    PageData,
 }
 
 /// A file of the status page.
@@ -42,7 +44,7 @@ const PAGE: File = File { kind: "text/html; charset=utf-8", text: include_str!("
 const STYLE: File = File { kind: "text/css; charset=utf-8", text: include_str!("ui/style.css") };
 const SCRIPT: File = File { kind: "text/javascript; charset=utf-8", text: include_str!("ui/script.js") };
 
-const SUBJECTS: [(&str, Subject); 11] = [
+const SUBJECTS: [(&str, Subject); 12] = [
     ("patroni", Subject::Node),
     ("cluster", Subject::Cluster),
     ("history", Subject::History),
@@ -54,6 +56,7 @@ const SUBJECTS: [(&str, Subject); 11] = [
     ("ui", Subject::File(&PAGE)),
     ("ui/style.css", Subject::File(&STYLE)),
     ("ui/script.js", Subject::File(&SCRIPT)),
+    ("ui/data", Subject::PageData),
 ];
 
 /// Parts of names by which Patroni finds health checks. The first one that is in the path counts.
@@ -127,7 +130,7 @@ mod tests {
             for (link, expected) in [
                 ("ui/style.css", Subject::File(&STYLE)),
                 ("ui/script.js", Subject::File(&SCRIPT)),
-                ("events", Subject::Events),
+                ("ui/data", Subject::PageData),
                 ("cluster", Subject::Cluster),
                 ("metrics", Subject::Metrics),
             ] {

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 
 use biha_core::{DurabilityVerdict, EventRecord, Lsn, Millis, Mode, NodeId, NodeState, Standing};
 use biha_health::backups::BackupState;
+use biha_health::verification::Summary;
 use biha_health::{Code, Problem};
 
 use super::facts::Facts;
@@ -38,8 +39,8 @@ pub struct Snapshot {
     pub system: u64,
     /// This node refuses clients while it follows (`biha.flw_ro` is off).
     pub refuses_readers: bool,
-    /// This node has rows that the cluster has discarded.
-    pub awaits_rewind: bool,
+    /// This node may have rows that the cluster discards, and is not known to lead.
+    pub has_doubtful_rows: bool,
     /// How far this node's data is trusted.
     pub standing: Standing,
     /// A shutdown has begun. During a smart shutdown the open sessions continue, but the server refuses new ones.
@@ -68,6 +69,8 @@ pub struct Details {
     /// The archive, if this node leads and archives.
     pub archive: Option<Archive>,
     pub backups: BackupState,
+    /// The last comparison of all nodes' data in which this node has taken part.
+    pub verification: Option<Summary>,
     /// The verification of this node's last repair.
     pub repair_check: RepairCheck,
     pub problems: Vec<Problem>,
@@ -112,6 +115,7 @@ impl Details {
             counts: counts::counts(),
             archive: Archive::look(),
             backups: board::backups::state(),
+            verification: board::verification::last_comparison(),
             repair_check: board::verification::repair_check(),
             problems: health::problems(),
             throttled_ms: board::commits().throttled_ms.load(Ordering::Relaxed),
@@ -141,7 +145,8 @@ impl Snapshot {
             server: overview::read(),
             system: status::system_identifier(),
             refuses_readers: !guc::FLW_RO.get(),
-            awaits_rewind: board::gate().awaits_rewind.load(Ordering::Relaxed),
+            has_doubtful_rows: board::gate().has_doubtful_rows.load(Ordering::Relaxed)
+                && !board::gate().leads(),
             standing: board::verification::own_standing(status.as_ref()),
             status,
             is_stopping,

@@ -1,4 +1,4 @@
-//! Answers health checks of a node that is being rewound or copied: status 503 and the reason.
+//! Answers health checks of a node that is being rewound or copied: status 503 and the reason, which the status page shows too.
 //!
 //! Meanwhile there is no server, but only a postmaster that waits for pg_rewind or pg_basebackup. A child process of it answers.
 //! That process ends before the server starts again, which needs the port.
@@ -27,7 +27,7 @@ use super::health::Check;
 use super::response::{JSON, answer};
 use super::route::{self, Subject};
 use super::tls::ReloadingAcceptor;
-use super::{address, server};
+use super::{address, page, server};
 use crate::pg::fork::Fork;
 use crate::pg::signal;
 use crate::settings::guc;
@@ -107,11 +107,14 @@ struct Repair {
 
 impl Answerer for Repair {
     async fn answer(&self, request: Request<Incoming>, _: &Peer) -> Response<Content> {
-        let is_alive = route::find(request.uri().path()) == Some(Subject::Check(Check::Liveness))
-            && self.postmaster.is_at_work(HUNG);
-        let status = if is_alive { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-        let body = json!({ "state": "stopped", "role": "replica", "reason": self.reason });
-        let mut response = answer(status, JSON, body.to_string());
+        let body = json!({ "state": "stopped", "role": "replica", "reason": self.reason }).to_string();
+        let mut response = match route::find(request.uri().path()) {
+            Some(Subject::File(file)) => page::file(file),
+            Some(Subject::Check(Check::Liveness)) if self.postmaster.is_at_work(HUNG) => {
+                answer(StatusCode::OK, JSON, body)
+            }
+            _ => answer(StatusCode::SERVICE_UNAVAILABLE, JSON, body),
+        };
         if request.method() != Method::GET {
             *response.body_mut() = Content::Whole(None);
         }
@@ -189,10 +192,12 @@ mod tests {
             let answer = ask(&address, &format!("GET {path}"));
             assert!(answer.starts_with("HTTP/1.0 200 "), "{path}: {answer}");
         }
-        for path in ["/", "/replica", "/readyz", "/health", "/cluster", "/events", "/ui"] {
+        for path in ["/", "/replica", "/readyz", "/health", "/cluster", "/events", "/ui/data"] {
             let answer = ask(&address, &format!("GET {path}"));
             assert!(answer.starts_with("HTTP/1.0 503 ") && answer.contains("the reason"), "{path}: {answer}");
         }
+        let page = ask(&address, "GET /ui");
+        assert!(page.starts_with("HTTP/1.0 200 ") && page.contains("<!doctype html>"), "{page}");
         let answer = ask(&address, "HEAD /replica");
         assert!(answer.starts_with("HTTP/1.0 503 ") && answer.ends_with("\r\n\r\n"), "{answer}");
     }

@@ -87,6 +87,24 @@ pub struct Event {
     pub steps: Vec<Step>,
 }
 
+impl Event {
+    /// The cause of an election after a start of all nodes.
+    pub const CLUSTER_STARTED: &str = "the cluster started";
+    /// The cause of an election that the last leader has won after its restart.
+    pub const LEADER_RETURNED: &str = "the leader is back";
+
+    /// Whether a node has begun to accept writes in a new term.
+    pub fn begins_leadership(&self) -> bool {
+        matches!(self.kind, EventKind::Failover | EventKind::Switchover)
+    }
+
+    /// Whether this is an election after a start. The stored kind is that of any other election.
+    pub fn follows_start(&self) -> bool {
+        self.kind == EventKind::Failover
+            && [Self::CLUSTER_STARTED, Self::LEADER_RETURNED].contains(&self.cause.as_str())
+    }
+}
+
 /// An [`Event`] with its node and time. It is stored, and sent to the other nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct EventRecord {

@@ -1,4 +1,4 @@
-// Shows what /events says. Every text is set as text: names, addresses and causes are never taken for HTML.
+// Shows what /ui/data says. Every text is set as text: names, addresses and causes are never taken for HTML.
 "use strict";
 
 const MEANING = {
@@ -19,10 +19,9 @@ const STEPS = {
   promote: "promoted", writable: "writable",
 };
 const COLORS = { critical: "bad", error: "bad", warning: "wait", notice: "quiet" };
-const HEADLINES = {
-  no_leader: "No node accepts writes", commits_waiting: "Commits wait", controller_unresponsive: "The cluster's state is unknown",
-  data_differs: "The nodes hold different data",
-};
+const HEADLINES = { no_leader: "No node accepts writes", commits_waiting: "Commits wait", data_differs: "The nodes hold different data" };
+// In ms: the pause between two requests, and the time after which a request has failed.
+const [PAUSE, TIMEOUT] = [500, 3000];
 const byId = (id) => document.getElementById(id);
 
 // Changes only what differs, so that a reader's selection stays and a screen reader repeats nothing.
@@ -66,13 +65,15 @@ function rows(body, data, names, fill) {
   data.forEach((item, at) => fill(item, [...body.rows[at].cells].map((cell) => cell.firstChild)));
 }
 
-function member(item, [node, role, address, term, lag, heard], cluster) {
+function member(item, [node, role, address, term, lag, replay, heard], cluster) {
   const [text, color] = MEANING[item.state] ?? [item.state, "wait"];
   set(node, String(item.id));
   set(role, text, `role ${color}`);
   set(address, `${item.host}:${item.port}${item.site ? `, site ${item.site}` : ""}`);
-  set(term, item.timeline === null ? "unknown" : String(item.timeline));
-  set(lag, item.state === "LEADER_RW" ? "–" : size(item.lag));
+  const leads = item.id === cluster.leader;
+  set(term, String(item.timeline ?? (item.has_data ? "unknown" : "–")));
+  set(lag, leads || (!item.has_data && item.lag === null) ? "–" : size(item.lag));
+  set(replay, leads || !item.has_data ? "–" : size(item.replay_lag));
   const silence = item.silence_ms === null ? "never" : `${span(item.silence_ms)} ago`;
   set(heard, item.id === cluster.node ? "this node" : silence);
 }
@@ -81,16 +82,21 @@ function event(item, [at, node, term, kind, why]) {
   set(at, time(item.at));
   set(node, String(item.node));
   set(term, String(item.term));
-  set(kind, item.event);
+  set(kind, item.follows_start ? "ELECTION" : item.event);
   set(why, item.cause);
 }
 
 function change(item) {
   const list = byId("steps");
-  if (!item) return list.replaceChildren();
+  if (!item) {
+    set(byId("change"), "None in this node's history.", "quiet");
+    list.dataset.key = "";
+    return list.replaceChildren();
+  }
   const total = item.steps.find((step) => step.name === "total")?.ms ?? 0;
-  const kind = item.event === "SWITCHOVER" ? "Switchover" : "Failover";
-  set(byId("change"), `${kind} to node ${item.node}, term ${item.term}, ${time(item.at)}: ${span(total)}. Cause: ${item.cause}.`, "quiet");
+  let kind = item.event === "SWITCHOVER" ? "Switchover to" : "Failover to";
+  if (item.follows_start) kind = "Election of";
+  set(byId("change"), `${kind} node ${item.node}, term ${item.term}, ${time(item.at)}: ${span(total)}. Cause: ${item.cause}.`, "quiet");
   const key = JSON.stringify(item);
   if (list.dataset.key === key) return;
   list.dataset.key = key;
@@ -128,8 +134,17 @@ function archiving(archive) {
   return `${size(archive.behind)} waiting; ${archive.last_success ? `last file at ${time(archive.last_success)}` : "no file archived yet"}`;
 }
 
+function job({ task, at, has_begun }) {
+  return has_begun ? `${task}, in progress` : `${task} at ${time(at)}`;
+}
+
+function headline(text, color, name) {
+  set(byId("summary"), text, color);
+  document.title = `${text} – ${name ?? "biha"}`;
+}
+
 // The page judges nothing: each verdict and color comes from the list of problems, in which the most severe is first.
-function verdicts({ problems, leader, durability, failover_estimate, archive, verification, name }) {
+function verdicts({ problems, leader, durability, failover_estimate, archive, verification, schedule, name }) {
   const fact = (id, isRelated, otherwise) => {
     const worst = problems.find(isRelated);
     set(byId(id), worst?.detail ?? otherwise, COLORS[worst?.severity]);
@@ -140,35 +155,62 @@ function verdicts({ problems, leader, durability, failover_estimate, archive, ve
   fact("failover-time", (item) => item.code === "slow_failover", failover_estimate ?? "unknown");
   fact("archive", (item) => item.code.startsWith("archive_"), archiving(archive));
   fact("verification", (item) => item.code === "data_differs", verification ? `${verification.result}, ${time(verification.at)}` : "none");
+  set(byId("schedule"), schedule?.map(job).join("; ") || "nothing");
 
   const count = problems.filter((item) => item.severity !== "notice").length;
   let [text, color] = [`Node ${leader} is the leader`, count > 0 ? "wait" : "good"];
   if (problems.some(isCritical)) [text, color] = [HEADLINES[problems[0].code] ?? "Clients cannot write", "bad"];
   if (count > 0) text += `; ${count} ${count === 1 ? "problem" : "problems"}`;
-  set(byId("summary"), text, color);
-  set(byId("name"), name ? `biha cluster ${name}` : "biha");
-  document.title = `${text} – ${name ?? "biha"}`;
+  headline(text, color, name);
   byId("problems-section").hidden = problems.length === 0;
   rows(byId("problems"), problems, ["Severity", "Code", "Node", "Since", "Problem", "Remedy"], problem);
 }
 
 function show(cluster) {
+  set(byId("name"), cluster.name ? `biha cluster ${cluster.name}` : "biha");
+  set(byId("notice"), cluster.removal ? `Open the page of a member: ${cluster.removal}.` : "");
+  set(byId("age"), "");
+  byId("data").className = "";
+  // A removed node hears nothing from the members, so it would report a healthy cluster as down.
+  byId("data").hidden = Boolean(cluster.removal);
+  if (cluster.removal) return headline(`Removed: node ${cluster.node} is no longer a member`, "quiet", cluster.name);
   verdicts(cluster);
   set(byId("view"), `As seen by node ${cluster.node}, in term ${cluster.term}.`, "quiet");
-  const names = ["Node", "Role", "Address", "Term", "Lag", "Last heard"];
+  const names = ["Node", "Role", "Address", "Term", "Lag", "Replay lag", "Last heard"];
   rows(byId("members"), cluster.members, names, (item, cells) => member(item, cells, cluster));
   rows(byId("events"), cluster.events, ["Time", "Node", "Term", "Event", "Cause"], event);
   change(cluster.change);
 }
 
-// A browser connects again by itself if the connection breaks. After an answer such as 503, from a node that is being rewound or from a
-// proxy, it gives up for good, and only a new source helps.
-function listen() {
-  const source = new EventSource("events");
-  source.addEventListener("cluster", (message) => show(JSON.parse(message.data)));
-  source.addEventListener("error", () => {
-    set(byId("summary"), "This node is not responding; the data below is stale. Retrying …", "bad");
-    if (source.readyState === EventSource.CLOSED) setTimeout(listen, 2000);
-  });
+// The last data, and when it arrived.
+let [last, shownAt] = [null, 0];
+
+function markStale(text, reason = "") {
+  headline(text, "bad", last?.name);
+  set(byId("notice"), reason && `${reason[0].toUpperCase()}${reason.slice(1)}.`);
+  set(byId("age"), last && !last.removal ? `The data below is stale: it is from ${time(shownAt * 1000)}.` : "");
+  byId("data").className = "stale";
 }
-listen();
+
+// A node that is repaired, or whose controller hangs, answers with the reason. A proxy's error page is not JSON.
+async function refresh() {
+  try {
+    const response = await fetch("ui/data", { signal: AbortSignal.timeout(TIMEOUT) });
+    const data = await response.json();
+    if (response.ok) {
+      show(data);
+      [last, shownAt] = [data, Date.now()];
+    } else {
+      markStale("This node cannot tell the cluster's state", data.reason);
+    }
+  } catch {
+    markStale("This node is not responding");
+  }
+  setTimeout(refresh, PAUSE);
+}
+
+// A browser delays the timers of a hidden tab by up to a minute, and those of a suspended machine for longer.
+document.addEventListener("visibilitychange", () => {
+  if (last && Date.now() > shownAt + PAUSE + TIMEOUT && !byId("data").className) markStale("Updating …");
+});
+refresh();

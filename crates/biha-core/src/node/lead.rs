@@ -164,7 +164,7 @@ impl Leader {
     }
 
     /// Is no hand-over under way for which the gate is shut?
-    fn is_staying_leader(&self) -> bool {
+    pub(super) fn is_staying_leader(&self) -> bool {
         self.ongoing_handover.is_none_or(|ongoing| !ongoing.is_announced())
     }
 
@@ -547,8 +547,8 @@ impl Node {
                 Cause::Handover(_) => (EventKind::Switchover, "the leader requested a switchover"),
                 Cause::LeaderDeath => (EventKind::Failover, "the leader is gone"),
                 Cause::Timeout => (EventKind::Failover, "the leader did not respond"),
-                Cause::Return => (EventKind::Failover, "the leader is back"),
-                Cause::Startup => (EventKind::Failover, "the cluster started"),
+                Cause::Return => (EventKind::Failover, crate::Event::LEADER_RETURNED),
+                Cause::Startup => (EventKind::Failover, crate::Event::CLUSTER_STARTED),
             };
             let text = if self.election_order.is_some() { "an operator has chosen this node" } else { text };
             self.record_event(kind, text, steps);

@@ -70,10 +70,9 @@ fn the_status_page_comes_back_behind_nginx() {
         }
         browser.run("window.untouched = true")?;
         node.stop(StopMode::Fast)?;
-        // After that the browser gives up for good, unless the page begins anew.
         wait_until("the browser to get an error", LONG_ENOUGH, || {
             let log = fs::read_to_string(cluster.directory.join("nginx.access"))?;
-            ensure!(log.contains("\"GET /db1/events HTTP/1.1\" 502 "), "{log}");
+            ensure!(log.contains("\"GET /db1/ui/data HTTP/1.1\" 502 "), "{log}");
             Ok(())
         })?;
         shows("the page to miss the node", "This node is not responding")?;
