@@ -178,7 +178,8 @@ groups:
 
       - alert: BihaCertificateEnds
         expr: >-
-          biha_certificate_expiry_timestamp_seconds - time() and on (instance) biha_problem{code="certificate_expiring", local="true"}
+          biha_certificate_expiry_timestamp_seconds - time() and on (instance)
+          biha_problem{code="certificate_expiring", subject!="ssl_cert_file", local="true"}
         labels:
           severity: warning
         annotations:
@@ -186,6 +187,15 @@ groups:
           description: >-
             The other nodes will then reject this node. Replace the files that biha.ssl_certificate and
             biha.ssl_private_key name.
+
+      - alert: BihaClientCertificateEnds
+        expr: biha_problem{code="certificate_expiring", subject="ssl_cert_file", local="true"}
+        labels:
+          severity: warning
+        annotations:
+          summary: "The certificate that {{ $labels.instance }} shows to clients expires within 30 days."
+          description: >-
+            Clients that verify it will then be unable to connect. Replace the files that ssl_cert_file and ssl_key_file name.
 
       - alert: BihaNodeError
         expr: biha_node_error == 1 and on (instance) biha_problem{code="node_error"}

@@ -31,6 +31,7 @@ pub enum Reporter {
     RunningCopies,
     Records,
     BackgroundTasks,
+    EventCommand,
 }
 
 // SAFETY: no other library uses this name.

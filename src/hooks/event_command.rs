@@ -11,9 +11,11 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use biha_core::{NodeId, NodeState, Term, failure};
+use biha_health::{Code, Problem, Severity};
 use biha_io::secret_text::SecretText;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log, pg_guard, pg_sys};
 
+use crate::board::health::Reporter;
 use crate::board::{self, Status};
 use crate::hooks::runs;
 use crate::hooks::shell::{self, End, expand, word};
@@ -54,7 +56,7 @@ pub fn main() {
     let mut failure: Option<Failure> = None;
     while !worker::told_to_stop() {
         worker::reload_if_told();
-        let Some(setting) = guc::event_command() else { return };
+        let Some(setting) = guc::event_command() else { return report_problem(None) };
         let Some(now) = board::status().as_ref().and_then(Situation::of) else {
             wait::latch(IDLE);
             continue;
@@ -85,6 +87,7 @@ pub fn main() {
                 Some(Failure { event, setting, pause, again: None })
             }
         };
+        report_problem(failure.as_ref());
         latches.handover_told.store(now.hands_over, SeqCst);
         // There may have been another change meanwhile.
         told = Some(now);
@@ -137,6 +140,17 @@ impl Failure {
     fn rest(&self) -> Duration {
         self.again.map_or(IDLE, |again| again.saturating_duration_since(Instant::now()))
     }
+}
+
+/// A pooler or an address may still lead to the wrong node. The command is not quoted, because the status page needs no login.
+fn report_problem(failure: Option<&Failure>) {
+    let problem = failure.map(|failure| {
+        let detail = format!("biha.event_command has failed for the event \"{}\"", failure.event);
+        let remedy = "Clients may still be directed to the wrong node. This node's log shows the error. Correct the command or its cause; \
+                      biha repeats the command.";
+        Problem::new(Code::EventCommandFailing, Severity::Error, detail, remedy)
+    });
+    board::health::report(Reporter::EventCommand, problem);
 }
 
 /// From now on the agent may start another worker.

@@ -118,6 +118,7 @@ codes! {
     ParametersRefused "parameters_refused" "cluster_parameters",
     ServerIncompatible "server_incompatible" "postgresql_version",
     HttpFailing "http_failing" "http",
+    EventCommandFailing "event_command_failing" "event_command",
     RecordUnreadable "record_unreadable" "disks",
     TaskWaiting "task_waiting" "worker_processes",
     CheckIncomplete "check_incomplete" "server_checks",

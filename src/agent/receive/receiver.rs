@@ -247,7 +247,7 @@ impl Receiver {
         Ok(())
     }
 
-    /// Waits until commits would wait for standbys, if only PostgreSQL sees to that. The gate does not on a single node.
+    /// On a single node with a strict level, only `synchronous_standby_names` makes commits wait. Waits until that setting is in force.
     pub fn await_standby_names(&mut self) -> Result<(), Diagnostic> {
         let rule = board::status().map(|status| status.sync).unwrap_or_default();
         if rule.standbys == 0 || rule.enforced {

@@ -12,34 +12,65 @@ use crate::{Code, Problem};
 
 /// How many days before its expiry a certificate is to be replaced.
 const CERTIFICATE_DAYS: i64 = 30;
-const CERTIFICATE: &str = "\
-CASE WHEN current_setting('biha.use_ssl', true)::bool THEN encode(pg_read_binary_file(current_setting('biha.ssl_certificate')), 'base64') END";
+
+/// A certificate that a server may use.
+struct Certificate {
+    /// The setting that turns its use on.
+    switch: &'static str,
+    /// The setting that names its file.
+    file: &'static str,
+    /// The peers to which it is shown.
+    purpose: &'static str,
+    remedy: &'static str,
+}
+
+const CERTIFICATES: [Certificate; 2] = [
+    Certificate {
+        switch: "biha.use_ssl",
+        file: "biha.ssl_certificate",
+        purpose: "the control channel",
+        remedy: "The other nodes refuse connections with an expired certificate. Replace the file that biha.ssl_certificate names, as \
+                 docs/configure/security.md shows (\"Replacing a certificate\"); then, as superuser on the node: SELECT pg_reload_conf()",
+    },
+    Certificate {
+        switch: "ssl",
+        file: "ssl_cert_file",
+        purpose: "clients",
+        remedy: "Clients that verify the certificate refuse an expired one. Replace the files that ssl_cert_file and ssl_key_file name; \
+                 then, as superuser on the node: SELECT pg_reload_conf()",
+    },
+];
 
 pub fn certificate(subject: &mut Subject<'_>) -> Answer<String> {
     subject.require("pg_read_binary_file(text)")?;
-    let Some(file) = subject.value::<Option<String>>(CERTIFICATE)? else {
-        return Ok("the control channel uses no certificate".to_owned());
-    };
-    let end =
-        STANDARD.decode(file.replace('\n', "")).ok().and_then(|pem| biha_io::certificate_end(&pem).ok()?);
-    let end = end.ok_or_else(|| Skipped::Failed("biha.ssl_certificate names no valid certificate".into()))?;
-    let days: i64 = subject.value(&format!("floor(({end} - extract(epoch FROM now())) / 86400)::bigint"))?;
-    if days < CERTIFICATE_DAYS {
-        let (severity, state) = if days < 0 {
-            (Error, "has expired".to_owned())
-        } else {
-            (Warning, format!("expires in {days} days"))
-        };
-        let remedy = "The other nodes refuse connections with an expired certificate. Replace the file that biha.ssl_certificate names, as \
-                      docs/configure/security.md shows (\"Replacing a certificate\"); then, as superuser on the node: SELECT pg_reload_conf()";
-        subject.report(
-            Code::CertificateExpiring,
-            severity,
-            format!("the certificate for the control channel {state}"),
-            remedy,
+    let (mut results, mut files) = (Vec::new(), Vec::new());
+    for Certificate { switch, file, purpose, remedy } in CERTIFICATES {
+        let content = format!(
+            "CASE WHEN current_setting('{switch}', true)::bool THEN encode(pg_read_binary_file(current_setting('{file}')), 'base64') END"
         );
+        // By default the clients get the certificate of the control channel.
+        let Some(content) = subject.value::<Option<String>>(&content)?.filter(|text| !files.contains(text))
+        else {
+            continue;
+        };
+        let end = STANDARD
+            .decode(content.replace('\n', ""))
+            .ok()
+            .and_then(|pem| biha_io::certificate_end(&pem).ok()?);
+        let end = end.ok_or_else(|| Skipped::Failed(format!("{file} names no valid certificate").into()))?;
+        files.push(content);
+        let days: i64 =
+            subject.value(&format!("floor(({end} - extract(epoch FROM now())) / 86400)::bigint"))?;
+        results.push(format!("the certificate for {purpose} is valid for {days} days"));
+        let (severity, state) = match days {
+            ..0 => (Error, "has expired".to_owned()),
+            0..CERTIFICATE_DAYS => (Warning, format!("expires in {days} days")),
+            _ => continue,
+        };
+        let detail = format!("the certificate for {purpose} {state}");
+        subject.add(Problem::new(Code::CertificateExpiring, severity, detail, remedy).about(file));
     }
-    Ok(format!("the certificate for the control channel is valid for {days} days"))
+    Ok(if results.is_empty() { "no certificate is used".to_owned() } else { results.join("; ") })
 }
 
 pub fn files(subject: &mut Subject<'_>) -> Answer<String> {

@@ -29,7 +29,7 @@ use crate::ui;
 use crate::undo::Undo;
 
 pub use filesteps::wipe;
-pub use server::{local_login, warn_of_unlogged_tables};
+pub use server::local_login;
 pub use start_check::{next_settings, start_errors, start_errors_on, start_errors_with, try_start};
 
 /// What all members share, and keep secret.

@@ -44,17 +44,6 @@ fn member_files(pgdata: &Path) -> BTreeSet<PathBuf> {
     slots.map(|entry| entry.path()).chain(signal).collect()
 }
 
-/// Warns about the tables that lose their rows once the server is a member.
-pub fn warn_of_unlogged_tables(login: &Login) -> Result<()> {
-    for (database, count) in crate::sql::unlogged_tables(login)? {
-        ui::warn(
-            &format!("database \"{database}\" has {count} unlogged tables"),
-            "biha starts every server as a standby: unlogged tables are empty after each restart.",
-        );
-    }
-    Ok(())
-}
-
 impl Work {
     pub(super) fn start_private(&mut self) -> Result<()> {
         // This is remembered before the start, because a start that takes too long may still leave a server.
@@ -102,7 +91,6 @@ impl Work {
 
     pub(super) fn create_objects(&mut self) -> Result<()> {
         let login = superuser_login(&self.private, &self.superuser)?;
-        warn_of_unlogged_tables(&login)?;
         let mut created = Created::default();
         let result =
             create_objects(&Objects { login: &login, password: &self.secrets.password }, &mut created);

@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use biha_cluster_tests::client::{Session, single, sqlstate};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
-use biha_cluster_tests::node::Node;
+use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::{wait_for, wait_until};
 use biha_health::Code;
@@ -357,6 +357,21 @@ fn a_lack_of_memory_is_critical_only_if_no_application_is_served() {
         let write = || expect_failure(pooled.query(large).map(drop));
         wait_severity(node, Code::WritesFailing, "critical", write)?;
         wait_severity(node, Code::WritesFailing, "error", || node.query("SELECT").and_then(|_| write()))
+    });
+}
+
+#[test]
+fn a_revoked_connect_privilege_is_reported_after_a_restart() {
+    scenario(test_name!(), |cluster, node| {
+        node.query("CREATE ROLE app LOGIN; REVOKE CONNECT ON DATABASE shop FROM PUBLIC")?;
+        node.prepend("pg_hba.conf", "host all app all trust\n")?;
+        node.restart(StopMode::Fast)?;
+        cluster.wait_leader(LONG_ENOUGH)?;
+        wait_severity(node, Code::DatabaseUnusable, "critical", || {
+            expect_failure(attempt(node, "app", "shop", INSERT))
+        })?;
+        node.query("GRANT CONNECT ON DATABASE shop TO app")?;
+        wait_severity(node, Code::DatabaseUnusable, "", || attempt(node, "app", "shop", INSERT))
     });
 }
 

@@ -298,12 +298,31 @@ fn faults_that_need_time() {
 fn faults_of_the_configuration() {
     scenario(test_name!(), Cluster::builder().encrypted(), |operator, _, other| {
         let renew = |days: u32| {
-            shell(other, &format!("cd pg_biha; openssl x509 -x509toreq -in node.crt -signkey node.key -copy_extensions copy |
-                 openssl x509 -req -CA ca.crt -CAkey ca.key -copy_extensions copy -days {days} -out node.new; mv node.new node.crt"))?;
+            shell(other, &format!("cd pg_biha; openssl x509 -x509toreq -in node.crt -signkey secrets/pgsql_tmp/node.key -copy_extensions copy |
+                 openssl x509 -req -CA ca.crt -CAkey secrets/pgsql_tmp/ca.key -copy_extensions copy -days {days} -out node.new; mv node.new node.crt"))?;
             other.query("SELECT pg_reload_conf()")
         };
         renew(10)?;
         operator.solves(Code::CertificateExpiring, "warning", |_| renew(300))?;
+
+        let renew_for_clients = |days: u32| {
+            shell(
+                other,
+                &format!(
+                    "openssl req -x509 -key pg_biha/secrets/pgsql_tmp/node.key -subj /CN=db -days {days} -out server.crt"
+                ),
+            )
+        };
+        renew_for_clients(10)?;
+        other.set("ssl_cert_file", "server.crt")?;
+        operator.solves(Code::CertificateExpiring, "warning", |remedy| {
+            ensure!(remedy.contains("ssl_cert_file"), "{remedy}");
+            renew_for_clients(300)
+        })?;
+        other.query("ALTER SYSTEM RESET ssl_cert_file")?;
+
+        other.set("biha.event_command", "test -e ready")?;
+        operator.solves(Code::EventCommandFailing, "error", |_| other.set("biha.event_command", "true"))?;
 
         other.append("postgresql.conf", "work_mem = much\n")?;
         operator.solves(Code::ConfigurationError, "error", |_| {

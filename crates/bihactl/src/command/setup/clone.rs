@@ -116,8 +116,12 @@ pub fn run(args: &CloneCopy) -> Result<()> {
     recover(args, &dir, &server)?;
     let conversion =
         init::InitOptions::conversion(node.clone(), args.username.clone(), args.magic_file.clone());
-    let converted =
-        init::run(&init::InitOptions { no_encryption: args.no_encryption, is_copy: true, ..conversion });
+    let converted = init::run(&init::InitOptions {
+        no_encryption: args.no_encryption,
+        is_copy: true,
+        was_member: dir.biha,
+        ..conversion
+    });
     // The node is complete even if it has not taken its role in time.
     if DataDir::probe(&dir.path)?.biha {
         receipt.write()?;

@@ -11,7 +11,7 @@ use crate::sql::{Answer, CLOSED_STANDBY, ClusterView, MEMBER_USER, NodeView, Ref
 /// this limit, too.
 const MAX_LAG: i64 = 16 << 20;
 
-const LOGIN_ADVICE: &str = "The lines of pg_hba.biha.conf belong at the top of its pg_hba.conf, and pg_biha/pgpass must be the same on all \
+const LOGIN_ADVICE: &str = "The lines of pg_hba.biha.conf belong at the top of its pg_hba.conf, and pg_biha/secrets/pgsql_tmp/pgpass must be the same on all \
                             nodes. After a change, as superuser there: SELECT pg_reload_conf()";
 
 pub(super) fn leader(cluster: &Answers) -> Answer<Judged> {

@@ -15,7 +15,7 @@ use crate::ops::setup::patroni::Patroni;
 use crate::ops::setup::{addresses, shared, upgraded, workers};
 use crate::outcome::{Advice, refused};
 use crate::plan::{self, Finish, NodeSpec};
-use crate::settings::{ServerSettings, first_node};
+use crate::settings::{ServerSettings, first_node, keep_slots_unlimited};
 use crate::sql::{Login, hba_mistakes, os_user, running_server, superuser_session};
 use crate::steps::{self, CommandLine};
 use crate::ui;
@@ -42,6 +42,7 @@ pub(super) fn run(
     let node = node_spec(args, args.node.server_port(Some(existing.port))?)?;
     check_ports(&mut findings, args, dir, &node);
     let mut conf = first_node(&existing.settings, existing.control.checksums, &wanted_settings(args, &node));
+    keep_slots_unlimited(&mut conf);
     // The addresses in a copy's files are those of another machine.
     if !args.is_copy {
         addresses::keep(&mut conf, &args.node, &existing.server, &existing.command_line)?;
@@ -61,21 +62,18 @@ pub(super) fn run(
     findings.report()?;
 
     // A former member's number of workers already includes biha's workers.
-    if args.former_settings.is_none() {
+    let was_member = args.was_member
+        || args.former_settings.is_some()
+        || dir.file(crate::ops::setup::removal::KEPT_DIRECTORY).exists();
+    if !was_member {
         workers::add_to_converted(&mut conf, &existing.settings, existing.has_standbys || patroni.is_some());
     }
     if existing.has_standbys || patroni.is_some() {
         allow_slots_for_standbys(&mut conf, dir)?;
     }
     steps::try_start(&existing.server, &existing.settings, &conf)?;
-    if args.node.dry_run && dir.running.is_some() {
-        steps::warn_of_unlogged_tables(&existing.login)?;
-    }
     let additions = match patroni {
-        Some(patroni) => {
-            let version = existing.server.tools.version;
-            patroni.plan_primary(&args.node, args.magic_file.as_deref(), version, &mut conf)?
-        }
+        Some(patroni) => patroni.plan_primary(&args.node, args.magic_file.as_deref(), &mut conf)?,
         None => {
             if existing.has_standbys {
                 warn_of_higher_limits(&conf, &existing.settings);

@@ -44,7 +44,7 @@ pub struct InitOptions {
     /// The backup from which a lost cluster is rebuilt.
     #[command(flatten)]
     pub recovery: Recovery,
-    /// With --from-backup: continue although a member of the old cluster responds.
+    /// With --from-backup: continue although a server answers at a former member's address.
     #[arg(long, requires = "from_backup", help_heading = "Backup options")]
     pub force: bool,
     /// With --convert: superuser connection string for the running server [default: the operating system user on the
@@ -106,6 +106,9 @@ pub struct InitOptions {
     /// The server is a copy or a restored backup, and so has none of the standbys that its settings name.
     #[arg(skip)]
     pub is_copy: bool,
+    /// The server is a copy of a member, from which biha has been removed.
+    #[arg(skip)]
+    pub was_member: bool,
 }
 
 impl InitOptions {
@@ -138,6 +141,7 @@ impl InitOptions {
             without_effect: InitWithoutEffect::default(),
             former_settings: None,
             is_copy: false,
+            was_member: false,
         }
     }
 
