@@ -3,9 +3,10 @@
 //! Recovery removes all forks of such a relation except the initialization fork, and at its end copies that fork to the main fork
 //! (reinit.c). The content is still valid if no WAL has followed the shutdown checkpoint.
 //!
-//! 1. [`keep`] gives each file a second name, in a subdirectory of its database's directory.
-//! 2. Before the promotion, [`put_back`] restores the first names. It hides the initialization forks, so that PostgreSQL copies none.
-//! 3. After the promotion, [`release`] returns those forks, and removes the second names.
+//! 1. [`UnloggedFiles::keep`] gives each file a second name, in a subdirectory of its database's directory.
+//! 2. Before the promotion, [`UnloggedFiles::put_back`] restores the first names. It hides the initialization forks, so that
+//!    PostgreSQL copies none.
+//! 3. After the promotion, [`UnloggedFiles::release`] returns those forks, and removes the second names.
 //!
 //! Each function can be repeated after an interruption. Base backups and pg_rewind skip names that begin with `pgsql_tmp`.
 
