@@ -308,18 +308,17 @@ fn faults_of_the_configuration() {
         let renew_for_clients = |days: u32| {
             shell(
                 other,
-                &format!(
-                    "openssl req -x509 -key pg_biha/secrets/pgsql_tmp/node.key -subj /CN=db -days {days} -out server.crt"
-                ),
+                &format!("openssl req -x509 -key server.key -subj /CN=db -days {days} -out server.crt"),
             )
         };
+        shell(other, "openssl genrsa -out server.key")?;
         renew_for_clients(10)?;
-        other.set("ssl_cert_file", "server.crt")?;
+        other.set("ssl", "on")?;
         operator.solves(Code::CertificateExpiring, "warning", |remedy| {
             ensure!(remedy.contains("ssl_cert_file"), "{remedy}");
             renew_for_clients(300)
         })?;
-        other.query("ALTER SYSTEM RESET ssl_cert_file")?;
+        other.query("ALTER SYSTEM RESET ssl")?;
 
         other.set("biha.event_command", "test -e ready")?;
         operator.solves(Code::EventCommandFailing, "error", |_| other.set("biha.event_command", "true"))?;
