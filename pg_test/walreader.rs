@@ -21,10 +21,8 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// Writes some records into a new segment. Returns where they begin and end. The advisory lock keeps the other
-    /// tests from switching to yet another segment meanwhile.
+    /// Writes some records into a new segment. Returns where they begin and end.
     fn some_wal() -> (Lsn, Lsn) {
-        Spi::run("SELECT pg_advisory_xact_lock(1)").unwrap();
         Spi::run("SELECT pg_switch_wal()").unwrap();
         Spi::run("CREATE TABLE wal_of_this_test (a int)").unwrap();
         let start = lsn("pg_current_wal_insert_lsn()");
@@ -115,7 +113,6 @@ mod tests {
 
     #[pg_test]
     fn a_record_is_found_that_ends_in_the_first_page_of_a_segment() {
-        Spi::run("SELECT pg_advisory_xact_lock(1)").unwrap();
         // At most one of two consecutive lengths needs no padding.
         for odd in 0..2 {
             // Other sessions may write in between, and then the record ends elsewhere.
