@@ -140,16 +140,8 @@ impl Work {
             leader.remove_node_and_wait(id)?;
         }
         // This is remembered before the node is added, because a call that gets no answer may still take effect.
-        let (slot, entered) = (self.slot(), leader.clone());
-        self.undo.push(format!("remove node {id} from the cluster"), move || {
-            entered.remove_node(id)?;
-            let query = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots \
-                         WHERE slot_name = $1 AND NOT active";
-            entered.run(|client| match client.execute(query, &[&slot]) {
-                Err(e) if e.code() == Some(&SqlState::UNDEFINED_OBJECT) => Ok(()),
-                other => other.map(drop),
-            })
-        });
+        let entered = leader.clone();
+        self.undo.push(format!("remove node {id} from the cluster"), move || entered.remove_node(id));
         leader.add_node(&self.node)?;
         self.set_priority(&leader)
     }

@@ -416,7 +416,4 @@ fn a_signal_undoes_everything() {
     assert!(!world.path("n2").exists());
     let status = text(&world.bihactl(&["status", "-D", &data]));
     assert!(!status.contains(&format!(":{}", two.0)), "the member was removed again");
-    let query = "SELECT count(*) FROM pg_replication_slots";
-    let slots = world.tool("psql", &["-qAtX", "-h", "127.0.0.1", "-p", &one.0, "postgres", "-c", query]);
-    assert_eq!(slots.trim(), "0", "its slot is gone");
 }
