@@ -12,11 +12,12 @@ use crate::pg::exec;
 /// What goes into connections whose connection string does not say otherwise, in the order of libpq's manual. biha's strings name
 /// host, port, database, user, password file and the use of encryption. PostgreSQL itself reads PGPORT, PGDATESTYLE and
 /// PGCLIENTENCODING.
-const VARIABLES: [&str; 29] = [
+///
+/// The variables that make libpq stricter remain, such as PGSSLROOTCERT and PGREQUIREAUTH. Without them, postgres_fdw and subscriptions
+/// would silently accept any server. biha's strings override those that could affect the members.
+const VARIABLES: [&str; 22] = [
     "PGHOSTADDR",
     "PGPASSWORD",
-    "PGREQUIREAUTH",
-    "PGCHANNELBINDING",
     "PGSERVICE",
     "PGSERVICEFILE",
     "PGOPTIONS",
@@ -25,12 +26,7 @@ const VARIABLES: [&str; 29] = [
     "PGSSLCERT",
     "PGSSLKEY",
     "PGSSLCERTMODE",
-    "PGSSLROOTCERT",
-    "PGSSLCRL",
-    "PGSSLCRLDIR",
     "PGSSLSNI",
-    "PGREQUIREPEER",
-    "PGSSLMINPROTOCOLVERSION",
     "PGSSLMAXPROTOCOLVERSION",
     "PGMINPROTOCOLVERSION",
     "PGMAXPROTOCOLVERSION",

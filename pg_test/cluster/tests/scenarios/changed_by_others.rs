@@ -37,8 +37,11 @@ const LOSSES_IN_BIHA_DB: [&str; 3] = [
 ];
 
 /// libpq's variables for the administrator's own programs.
-const ENVIRONMENT: [(&str, &str); 4] = [
+const ENVIRONMENT: [(&str, &str); 7] = [
     ("PGPASSWORD", "mine"),
+    ("PGSSLROOTCERT", "pg_biha/node.crt"),
+    ("PGCHANNELBINDING", "require"),
+    ("PGREQUIREAUTH", "gss"),
     ("PGSERVICE", "nowhere"),
     ("PGHOSTADDR", "127.0.0.9"),
     ("PGTARGETSESSIONATTRS", "standby"),
@@ -153,6 +156,8 @@ fn members_log_in_whatever_others_change() {
         // A restart in place has the same environment.
         cluster.set_leader(leader, follower.id)?;
         cluster.wait_healthy(LONG_ENOUGH)?;
+        // A session's own connections, as those of postgres_fdw, must still check their servers.
+        follower.query("COPY (SELECT) TO PROGRAM 'cat; test $PGSSLROOTCERT && test $PGCHANNELBINDING'")?;
         cluster.set_leader(follower, leader.id)?;
         cluster.wait_healthy(LONG_ENOUGH)?;
         expect_logins(follower)
