@@ -46,7 +46,7 @@ pub fn wait(login: &Login, timeout: Duration) -> Result<Vec<String>> {
     loop {
         let unmet = match poller.poll() {
             Ok(unmet) => unmet,
-            Err(error) if NoAnswer::refusals(&error).iter().any(is_permanent) => return Err(error),
+            Err(error) if NoAnswer::refusals(&error).iter().any(Refusal::is_denial) => return Err(error),
             Err(error) => vec![format!("{error:#}")],
         };
         interrupt::check()?;
@@ -55,10 +55,6 @@ pub fn wait(login: &Login, timeout: Duration) -> Result<Vec<String>> {
         }
         interrupt::pause(POLL_INTERVAL)?;
     }
-}
-
-fn is_permanent(refusal: &Refusal) -> bool {
-    matches!(refusal, Refusal::NoPassword | Refusal::NotAllowed)
 }
 
 /// What the server of a member with data reports.

@@ -35,7 +35,9 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 pub enum Refusal {
     /// It asks for a password, and there is none.
     NoPassword,
-    /// The user, the password or the machine is not allowed, or the connection cannot be protected as required.
+    /// It has checked the password, and has another one.
+    WrongPassword,
+    /// The user or the machine is not allowed, or the connection cannot be protected as required.
     NotAllowed,
     /// It is a standby that replays WAL, and takes no sessions yet.
     ClosedStandby,
@@ -48,6 +50,11 @@ pub enum Refusal {
 }
 
 impl Refusal {
+    /// Whether the server runs, and does not let this user in.
+    pub fn is_denial(&self) -> bool {
+        matches!(self, Refusal::NoPassword | Refusal::WrongPassword | Refusal::NotAllowed)
+    }
+
     fn of(error: &SqlError) -> Option<Refusal> {
         let Some(db) = error.as_db_error() else {
             let cause = std::error::Error::source(error)?;
@@ -63,6 +70,7 @@ impl Refusal {
             };
         };
         match db.code() {
+            code if *code == SqlState::INVALID_PASSWORD => Some(Refusal::WrongPassword),
             code if code.code().starts_with("28") || *code == SqlState::INSUFFICIENT_PRIVILEGE => {
                 Some(Refusal::NotAllowed)
             }

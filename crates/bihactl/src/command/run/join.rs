@@ -65,9 +65,7 @@ pub fn join(environment: &Environment, arguments: &Arguments, tools: &Tools) -> 
                 },
                 Err(why) => why,
             };
-            let is_rejection =
-                |refusal: &Refusal| matches!(refusal, Refusal::NotAllowed | Refusal::NoPassword);
-            if NoAnswer::refusals(&why).iter().any(is_rejection) {
+            if NoAnswer::refusals(&why).iter().any(Refusal::is_denial) {
                 waiting.tell(failure!("{why:#}").hint(login_hint(&environment.user)).to_string());
                 interrupt::pause(REJECTED_INTERVAL)?;
             } else {

@@ -221,7 +221,7 @@ impl Session<'_> {
         let others = self.host().node_files()?.others().context("the cluster has no other member")?;
         match find_leader(&others) {
             // The password was rotated, which only a working cluster does. The node receives the new password after its start.
-            Err(error) if NoAnswer::refusals(&error).contains(&Refusal::NotAllowed) => {}
+            Err(error) if NoAnswer::refusals(&error).contains(&Refusal::WrongPassword) => {}
             found => ensure!(
                 found?.is_some_and(|(_, view)| view.writable()),
                 "the upgraded cluster does not accept writes"

@@ -286,7 +286,7 @@ impl<'a> WorkingCopy<'a> {
             }) {
                 Ok(true) => return Ok(login),
                 Ok(false) => interrupt::pause(POLL_INTERVAL)?,
-                Err(error) if NoAnswer::refusals(&error).contains(&Refusal::NotAllowed) => {
+                Err(error) if NoAnswer::refusals(&error).iter().any(Refusal::is_denial) => {
                     return Err(failed(format!("{error:#}")).hint("Name a superuser with -U."));
                 }
                 Err(_) if datadir::running(&self.server.pgdata)?.is_some() && progress.poll()? => {}

@@ -130,7 +130,9 @@ fn unreachable(leader: &NodeView, error: &Error, has_route: bool) -> Problem {
     let reason = reason.lines().next().unwrap_or_default();
     let affects_clients = match NoAnswer::refusals(error).first() {
         Some(Refusal::NotAccepting | Refusal::ClosedStandby) => true,
-        Some(Refusal::NoPassword | Refusal::NotAllowed | Refusal::TooManyConnections) => false,
+        Some(
+            Refusal::NoPassword | Refusal::WrongPassword | Refusal::NotAllowed | Refusal::TooManyConnections,
+        ) => false,
         Some(Refusal::SessionFailed) | None => has_route,
     };
     let (code, severity, detail) = match affects_clients {

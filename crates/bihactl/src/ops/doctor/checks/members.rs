@@ -133,10 +133,10 @@ fn judge_silence(
     }
     let advice = match silence.refusal {
         // That is no fault of the node.
-        Some(Refusal::NoPassword | Refusal::NotAllowed) if user != MEMBER_USER => {
+        Some(Refusal::NoPassword | Refusal::WrongPassword | Refusal::NotAllowed) if user != MEMBER_USER => {
             return Err(failure!("it rejects user \"{user}\". On a member's machine use -D"));
         }
-        Some(Refusal::NoPassword | Refusal::NotAllowed) => {
+        Some(Refusal::NoPassword | Refusal::WrongPassword | Refusal::NotAllowed) => {
             format!("It also refuses the other members once it leads. {LOGIN_ADVICE}")
         }
         Some(Refusal::TooManyConnections) => {
