@@ -5,7 +5,7 @@ use tokio_postgres::error::DbError;
 use tokio_postgres::{Error, Row};
 
 use super::lossy_text::LossyText;
-use super::optional::call;
+use super::optional::{Answer, call};
 use super::{Client, SqlError};
 use crate::hint::bihactl;
 
@@ -110,14 +110,14 @@ impl Request<'_> {
 }
 
 /// A warning if the last comparison that this server knows of has found a difference.
-pub fn known_difference(client: &mut Client) -> Option<String> {
+pub fn known_difference(client: &mut Client) -> Answer<Option<String>> {
     let query = "SELECT detail FROM biha.last_verification() WHERE result = 'different'";
-    let detail = call(client, "biha.last_verification()", query, |row| text(row, "detail"))
-        .ok()?
-        .pop()?
-        .unwrap_or_default();
-    Some(format!(
-        "the last verification found different data: {detail}. To compare again: {}",
-        bihactl("verify")
-    ))
+    let detail = call(client, "biha.last_verification()", query, |row| text(row, "detail"))?.pop();
+    Ok(detail.map(|detail| {
+        format!(
+            "the last verification found different data: {}. To compare again: {}",
+            detail.unwrap_or_default(),
+            bihactl("verify")
+        )
+    }))
 }

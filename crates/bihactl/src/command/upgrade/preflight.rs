@@ -337,7 +337,13 @@ pub fn check_cluster(
     // A comparison by an earlier release is in no node's standing.
     let unfit = view.nodes.iter().filter(|node| !node.standing.allows(Use::Upgrade));
     let mut doubts: Vec<String> = unfit.map(|node| node.standing.describe(node.node_id())).collect();
-    doubts.extend(known_difference(&mut leader).filter(|_| doubts.is_empty()));
+    match known_difference(&mut leader) {
+        Ok(difference) => doubts.extend(difference.filter(|_| doubts.is_empty())),
+        Err(why) => findings.error(
+            format!("could not read the result of the last verification: {why}"),
+            format!("To find the cause: {}", bihactl("doctor")),
+        ),
+    }
     for doubt in doubts {
         findings.error(
             doubt,

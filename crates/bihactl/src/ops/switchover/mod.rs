@@ -115,7 +115,8 @@ pub fn perform(connect: &Connect, request: &Request) -> Result<()> {
         None => "there is no leader: electing".to_owned(),
     };
     ui::say(&format!("{from} node {} ({}:{})", target.id, target.host, target.port));
-    if let Some(text) = known_difference(&mut client) {
+    // This is only a warning: the leader itself refuses a target whose data is in doubt.
+    if let Ok(Some(text)) = known_difference(&mut client) {
         ui::warn(&text, "Only a node without differences should lead.");
     }
     if request.dry_run {
