@@ -109,6 +109,17 @@ fn a_lost_cluster_comes_back_with_all_rows() {
 }
 
 #[test]
+fn a_backup_whose_members_are_unknown_becomes_a_cluster_only_by_force() {
+    let lost = Lost::new();
+    fs::write(lost.world.path("backup/pg_biha/biha.conf"), "corrupt").expect("written");
+    let (ports, command) = (ports(), lost.restore_command());
+    let refused = lost.init("n2", &ports, &["--restore-command", &command]);
+    assert_eq!(refused.status.code(), Some(1));
+    assert!(text(&refused).contains("it is unknown whether the cluster is lost"));
+    assert!(lost.init("n2", &ports, &["--restore-command", &command, "--force"]).status.success());
+}
+
+#[test]
 fn old_rows_are_looked_at_beside_the_cluster() {
     let lost = Lost::new();
     let until = lost.sql(&lost.ports.0, "SELECT at FROM t WHERE id = 3");

@@ -40,8 +40,11 @@ impl Restoration<'_> {
         confinement::require_own_directory(&server)?;
         if dir.biha {
             former_doubt::warn(&dir.path);
-            if let Some(node_files) = NodeFiles::read(&dir.path) {
-                self.refuse_running_cluster(&node_files)?;
+            let node_files = NodeFiles::read(&dir.path);
+            if self.purpose == (Purpose::Cluster { force: false }) {
+                refuse_running_cluster(node_files.as_ref())?;
+            }
+            if let Some(node_files) = node_files {
                 mark.config = Some(node_files.config);
             }
             mark.inherited = Inherited::read(&dir)?;
@@ -80,30 +83,33 @@ impl Restoration<'_> {
         undo.disarm();
         Ok(())
     }
+}
 
-    /// A new cluster must not be created while a member of the former cluster answers, unless it is forced. There would be two clusters with
-    /// the same data, and applications that write into both.
-    fn refuse_running_cluster(&self, node_files: &NodeFiles) -> Result<()> {
-        for (id, member) in &node_files.config.members {
-            let Member { host, port, .. } = member;
-            if self.purpose == (Purpose::Cluster { force: false }) && answers(node_files, member) {
-                return Err(refused(format!(
-                    "the cluster is not lost: its node {id} answers at {host}:{port}"
-                ))
+/// A new cluster must not be created while a member of the former cluster may run. There would be two clusters with the same data, and
+/// applications that write into both.
+fn refuse_running_cluster(node_files: Option<&NodeFiles>) -> Result<()> {
+    let Some(node_files) = node_files else {
+        return Err(refused(
+            "the backup's list of members cannot be read, so it is unknown whether the cluster is lost",
+        )
+        .hint("Make sure that none of its servers runs, and repeat this with --force."));
+    };
+    for (id, member) in &node_files.config.members {
+        let Member { host, port, .. } = member;
+        if answers(node_files, member) {
+            return Err(refused(format!("the cluster is not lost: its node {id} answers at {host}:{port}"))
                 .hint(format!(
-                    "To replace it, \
-                     stop all its servers, or repeat this with --force. For point-in-time recovery into a \
+                    "To replace it, stop all its servers, or repeat this with --force. For point-in-time recovery into a \
                      separate server: {}",
                     bihactl("restore")
                         .elsewhere()
                         .option("-p", Placeholder::Port)
                         .option("--from-backup", Placeholder::Command)
                 )));
-            }
-            interrupt::check()?;
         }
-        Ok(())
+        interrupt::check()?;
     }
+    Ok(())
 }
 
 /// A backup has no password or an outdated one, so a server that refuses the login may be the member too.
