@@ -75,18 +75,24 @@ impl Overwritten {
     pub fn list(
         source: Option<&Lengths>,
         footprint: &Footprint,
-        discarded: Option<&(Discarded, ControlFile)>,
+        discarded: Option<&Discarded>,
+        control: &ControlFile,
     ) -> Result<Option<Overwritten>, RepairFailure> {
         if guc::keep_replaced_data().is_none() {
             return Ok(None);
         }
-        let Some((discarded, _)) = discarded.filter(|(_, control)| !control.in_backup) else {
+        if control.in_backup {
             log(
                 "the data that this rewind replaces is not kept, because its WAL does not lead to a consistent state",
                 None,
             );
             return Ok(None);
-        };
+        }
+        // The files may have commits that no other node has. A re-clone keeps all of them.
+        let discarded = discarded.ok_or_else(|| RepairFailure {
+            text: "this node's WAL cannot be read, so it is unknown what a rewind would overwrite".into(),
+            transient: false,
+        })?;
         Self::read(source, footprint, discarded).map(Some).map_err(|error| RepairFailure {
             text: format!("could not list what the rewind would overwrite: {error}"),
             transient: true,

@@ -111,20 +111,19 @@ fn prepare_against(data: &DataDirectory, conninfo: &str) -> Result<Prepared, Not
 
     // Read the WAL that will be discarded, and check that the source has the data that pg_rewind will take from there.
     let (footprint, discarded) = Footprint::extended(fork);
-    let discarded = discarded.map(|wal| (wal, control));
-    if let Some((wal, file)) = &discarded
+    if let Some(wal) = &discarded
         && standings.requires_history_check()
     {
-        source.check_history_for_rewind(&footprint, wal, file).map_err(unless_stopped)?;
+        source.check_history_for_rewind(&footprint, wal, &control).map_err(unless_stopped)?;
     }
 
     // List what pg_rewind will overwrite, and the hint bits that it will overlook.
     let (lengths, demand) = measure(data.path(), &source, &common_wal).map_err(unless_stopped)?;
-    let overwritten =
-        Overwritten::list(Some(&lengths), &footprint, discarded.as_ref()).map_err(unless_stopped)?;
+    let overwritten = Overwritten::list(Some(&lengths), &footprint, discarded.as_ref(), &control)
+        .map_err(unless_stopped)?;
     let listing_error = |error| disk_error("list what the discarded WAL has changed", &error);
     let outcomes = match discarded {
-        Some((wal, file)) => LostOutcomes::find(wal, &file).map_err(listing_error)?,
+        Some(wal) => LostOutcomes::find(wal, &control).map_err(listing_error)?,
         None => LostOutcomes::default(),
     };
     let hints = LostHints::locate(outcomes, &source).map_err(unless_stopped)?;

@@ -98,11 +98,12 @@ fn keep_commits(
     saved_wal: Option<&Path>,
 ) -> io::Result<()> {
     let discarded = discarded.filter(|wal| !wal.revocable.is_empty());
-    let Some(discarded) = discarded.zip(control::read().filter(ControlFile::needs_crash_recovery)) else {
+    let Some((discarded, control)) = discarded.zip(control::read().filter(ControlFile::needs_crash_recovery))
+    else {
         return Ok(());
     };
-    let listed =
-        Overwritten::list(None, footprint, Some(&discarded)).map_err(|why| io::Error::other(why.text))?;
+    let listed = Overwritten::list(None, footprint, Some(&discarded), &control)
+        .map_err(|why| io::Error::other(why.text))?;
     if let Some(files) = listed {
         replaced::count_repair(data)?;
         files.keep(data, saved_wal, &Demand::default());

@@ -250,20 +250,41 @@ fn an_spgist_index_accepts_inserts_after_a_rewind() {
 }
 
 /// Recovery and pg_rewind both take the corrupt record for the end of the WAL, so they overlook the written pages after it.
+fn corrupt_the_lost_wal(cluster: &Cluster) -> Result<&Node> {
+    create_tables(cluster)?;
+    let (old, session) = checkpointed_leader(cluster)?;
+    stop_replication(cluster, old)?;
+    let (file, offset) = next_record(&session)?;
+    session.query(&format!("BEGIN; UPDATE t SET n = n + 1; COMMIT; {EVICT}"))?;
+    kill_leader(cluster, old)?;
+    File::options()
+        .write(true)
+        .open(old.data.join("pg_wal").join(file))?
+        .write_all_at(&[0xFF; 8], offset + 8)?;
+    Ok(old)
+}
+
 #[test]
 fn all_data_is_compared_if_the_lost_wal_is_corrupt() {
-    run(test_name!(), builder(), &[lines(), vec![WAL_LOST]].concat(), |cluster, _| {
-        create_tables(cluster)?;
-        let (old, session) = checkpointed_leader(cluster)?;
-        stop_replication(cluster, old)?;
-        let (file, offset) = next_record(&session)?;
-        session.query(&format!("BEGIN; UPDATE t SET n = n + 1; COMMIT; {EVICT}"))?;
-        kill_leader(cluster, old)?;
-        File::options()
-            .write(true)
-            .open(old.data.join("pg_wal").join(file))?
-            .write_all_at(&[0xFF; 8], offset + 8)?;
-        expect_caught(cluster, old, "public.t")
+    let builder = builder().setting("biha.keep_replaced_data", "0");
+    run(test_name!(), builder, &[lines(), vec![WAL_LOST]].concat(), |cluster, _| {
+        expect_caught(cluster, corrupt_the_lost_wal(cluster)?, "public.t")
+    });
+}
+
+#[test]
+fn a_node_whose_lost_wal_is_corrupt_keeps_its_whole_database() {
+    let refusal = expect("WARNING:  *it is unknown what a rewind would overwrite", "the node is re-cloned");
+    run(test_name!(), builder(), &[lines(), vec![WAL_LOST, refusal]].concat(), |cluster, _| {
+        let old = corrupt_the_lost_wal(cluster)?;
+        let table = cluster.leader()?.value("SELECT pg_relation_filepath('t')")?;
+        let mark = old.log_mark();
+        old.start_unawaited()?;
+        old.wait_log(mark, "re-cloning this node", LONG_ENOUGH)?;
+        expect_leaders_data(cluster, old)?;
+        let kept = old.data.join("pg_biha/pgsql_tmp/0001-reclone").join(table);
+        ensure!(kept.exists(), "the first repair has not kept the database");
+        Ok(())
     });
 }
 
