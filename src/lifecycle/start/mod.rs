@@ -95,10 +95,10 @@ pub fn prepare(first: bool) -> Result<(), Refusal> {
     };
     // A node that starts is finished, even if the bihactl that made it was cut short.
     remove_tree(Path::new(paths::UNFINISHED)).map_err(|e| could_not("remove bihactl's mark", &e))?;
-    // As after a crash, a server is more useful with empty unlogged tables than not at all.
-    if let Err(error) = unlogged::before_start() {
-        report(PgLogLevel::WARNING, format!("could not keep the content of unlogged tables: {error}"), None);
-    }
+    unlogged::before_start().map_err(|error| Refusal {
+        text: format!("could not keep the content of unlogged tables: {error}"),
+        hint: "A start would empty them. Remove the cause, and start the server again.",
+    })?;
     standby_signal::write().map_err(|e| could_not("create file \"standby.signal\"", &e))?;
     // PostgreSQL removes the request only at the first start, and would obey it after a crash without an election.
     remove_tree(Path::new(xlog::PROMOTE_FILE))
