@@ -4,7 +4,7 @@ use biha_core::wal::Flushed;
 use biha_core::{Lsn, Position};
 use pgrx::pg_sys;
 
-use super::{recovery, walreceiver};
+use super::{recovery, walreceiver, xlog};
 
 /// The server, as it was a moment ago.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,6 +29,8 @@ pub struct Overview {
     pub started: i64,
     /// `max_slot_wal_keep_size` in bytes; `None` is without a limit.
     pub slot_budget: Option<u64>,
+    /// The same for the members' slots, which biha limits if that parameter is not set.
+    pub member_slot_budget: Option<u64>,
 }
 
 /// Looks at the server now. Main thread only.
@@ -37,11 +39,13 @@ pub fn read() -> Overview {
     let replayed = recovery::replayed().filter(|_| in_recovery);
     // SAFETY: plain values of this process, set before it was forked or when the configuration is read.
     let (started, budget) = unsafe { (pg_sys::PgStartTime, pg_sys::max_slot_wal_keep_size_mb) };
+    let slot_budget = u64::try_from(budget).ok().map(|mb| mb << 20);
     let common = Overview {
         in_recovery,
         accepts_sessions: recovery::accepts_sessions(),
         started: since_1970(started),
-        slot_budget: u64::try_from(budget).ok().map(|mb| mb << 20),
+        slot_budget,
+        member_slot_budget: slot_budget.or(xlog::member_wal_limit()),
         ..Overview::default()
     };
     if !in_recovery {

@@ -147,7 +147,12 @@ pub fn removed_up_to() -> Lsn {
     segment_size().end(unsafe { pg_sys::XLogGetLastRemovedSegno() })
 }
 
-/// Most bytes of WAL that are kept for a member that is away (`max_slot_wal_keep_size`).
+/// Most bytes of WAL that biha keeps for a member that is away; `None` if `max_slot_wal_keep_size` is set, and applies instead.
+pub fn member_wal_limit() -> Option<u64> {
+    super::settings::is_unset(c"max_slot_wal_keep_size").then_some(biha_core::MEMBER_WAL_LIMIT)
+}
+
+/// Most bytes of WAL that any slot keeps.
 pub fn max_slot_wal_keep_size() -> u64 {
     // SAFETY: this is a plain variable of this process. -1 stands for no limit.
     u64::try_from(unsafe { pg_sys::max_slot_wal_keep_size_mb }).map_or(u64::MAX, |mb| mb << 20)

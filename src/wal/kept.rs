@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::{fs, io};
 
 use biha_core::wal::SegmentSize;
-use biha_core::{HistoryEntry, Lsn, MEMBER_WAL_LIMIT, Position};
+use biha_core::{HistoryEntry, Lsn, Position};
 
 use super::{DIR, history};
-use crate::pg::{settings, xlog};
+use crate::files::fault;
+use crate::pg::xlog;
 
 /// The start of the oldest segment from which on `pg_wal` has all WAL up to `end`, on the history of its timeline.
 pub fn begins_at(end: Position) -> io::Result<Lsn> {
@@ -23,8 +24,9 @@ pub fn limit(end: Lsn) -> Lsn {
 
 /// The same for the members' slots, if biha enforces that limit because `max_slot_wal_keep_size` is not set. Otherwise 0.
 pub fn own_limit(end: Lsn) -> Lsn {
-    let is_enforced = settings::is_unset(c"max_slot_wal_keep_size");
-    Lsn(if is_enforced { end.0.saturating_sub(MEMBER_WAL_LIMIT) } else { 0 })
+    let Some(bytes) = xlog::member_wal_limit() else { return Lsn(0) };
+    let bytes = if fault::is_injected("little-member-wal") { xlog::segment_size().bytes() } else { bytes };
+    Lsn(end.0.saturating_sub(bytes))
 }
 
 fn contiguous(

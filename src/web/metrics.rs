@@ -4,7 +4,7 @@
 
 use std::fmt::{Display, Write};
 
-use biha_core::{MaxLoss, NodeState, ProbeFailure};
+use biha_core::{MaxLoss, NodeId, NodeState, ProbeFailure};
 use biha_health::{Code, Severity};
 
 use super::snapshot::Snapshot;
@@ -370,7 +370,9 @@ fn replication(page: &mut Page, seen: &Snapshot) {
         "Time until the slot is lost if its consumer does not advance, at the WAL rate of the last ten minutes.",
     );
     for (name, bytes) in retained() {
-        if let Some(seconds) = rate::seconds_left(bytes, server.slot_budget, seen.details.wal_rate) {
+        let is_members = NodeId::from_server_name(name).is_some();
+        let budget = if is_members { server.member_slot_budget } else { server.slot_budget };
+        if let Some(seconds) = rate::seconds_left(bytes, budget, seen.details.wal_rate) {
             page.value("slot_left_seconds", &[("slot", name)], seconds);
         }
     }
@@ -391,8 +393,8 @@ fn replication(page: &mut Page, seen: &Snapshot) {
     }
     page.gauge(
         "slot_budget_bytes",
-        "WAL that a slot may keep before it is lost (max_slot_wal_keep_size); missing if there is no limit.",
-        server.slot_budget,
+        "WAL that a slot may keep: max_slot_wal_keep_size, or else the limit of the members' slots; missing if there is none.",
+        server.member_slot_budget,
     );
     let archive = seen.details.archive;
     page.gauge(

@@ -14,14 +14,13 @@ const SITE: &str = "biha.site";
 pub const WORKERS: u32 = 8;
 
 /// Settings of a server that the decisions here and the checks use.
-pub const NAMES: [&str; 18] = [
+pub const NAMES: [&str; 17] = [
     "port",
     "max_worker_processes",
     "shared_preload_libraries",
     "wal_level",
     "max_wal_senders",
     "max_replication_slots",
-    "max_slot_wal_keep_size",
     "wal_keep_size",
     "wal_log_hints",
     "full_page_writes",
@@ -115,9 +114,6 @@ pub fn first_node(now: &ServerSettings, checksums: bool, wanted: &Wanted<'_>) ->
     if now.is_set("max_worker_processes") && now.number("max_worker_processes") < WORKERS {
         conf.set("max_worker_processes", &WORKERS.to_string());
     }
-    if !now.is_set(WAL_LIMIT.0) {
-        conf.set(WAL_LIMIT.0, WAL_LIMIT.1);
-    }
     if !now.is_set("wal_keep_size") {
         conf.set("wal_keep_size", "1GB");
     }
@@ -127,12 +123,6 @@ pub fn first_node(now: &ServerSettings, checksums: bool, wanted: &Wanted<'_>) ->
         conf.set("wal_log_hints", "on");
     }
     conf
-}
-
-/// Removes the limit on all slots from the settings of a converted server, because its own slots have had none. biha then limits only the
-/// members' slots.
-pub fn keep_slots_unlimited(conf: &mut BihaConf) {
-    conf.unset(WAL_LIMIT.0);
 }
 
 /// Decides the settings of a further node: the leader's, with its own identity. `libraries` are those that
@@ -185,9 +175,6 @@ const REFEREE: [(&str, &str); 15] = [
     ("wal_retrieve_retry_interval", "1d"),
 ];
 
-/// How much WAL is kept for a member that is away, unless the operator has set it.
-const WAL_LIMIT: (&str, &str) = ("max_slot_wal_keep_size", "5GB");
-
 /// Decides the settings of a referee. Nothing but the address for HTTP and the use of TLS comes from the leader.
 pub fn referee_node(leader: &BihaConf, use_ssl: bool, receives_wal: bool, wanted: &Wanted<'_>) -> BihaConf {
     let mut conf = BihaConf::default();
@@ -202,7 +189,7 @@ pub fn referee_node(leader: &BihaConf, use_ssl: bool, receives_wal: bool, wanted
         conf.set(name, value);
     }
     if receives_wal {
-        conf.set(WAL_LIMIT.0, WAL_LIMIT.1);
+        conf.set("max_slot_wal_keep_size", "5GB");
     }
     conf
 }
@@ -240,7 +227,6 @@ mod tests {
             ("wal_level", "replica"),
             ("max_wal_senders", "10"),
             ("max_replication_slots", "11"),
-            ("max_slot_wal_keep_size", "5GB"),
             ("wal_keep_size", "1GB"),
             ("port", "5432"),
             ("biha.port", "5433"),
@@ -248,6 +234,7 @@ mod tests {
             assert_eq!(conf.get(name), Some(value), "{name}");
         }
         assert_eq!(conf.get("wal_log_hints"), None);
+        assert_eq!(conf.get("max_slot_wal_keep_size"), None, "it would cost consumers their slots");
     }
 
     #[test]
@@ -256,7 +243,6 @@ mod tests {
             ("shared_preload_libraries", "pg_stat_statements"),
             ("wal_level", "logical"),
             ("max_wal_senders", "50"),
-            ("max_slot_wal_keep_size", "20GB"),
             // This is the default, but the operator has set it.
             ("wal_keep_size", "0"),
         ]);
@@ -265,7 +251,6 @@ mod tests {
         assert_eq!(conf.get("wal_level"), Some("logical"));
         assert_eq!(conf.get("max_wal_senders"), Some("50"));
         assert_eq!(conf.get("max_replication_slots"), Some("51"));
-        assert_eq!(conf.get("max_slot_wal_keep_size"), None);
         assert_eq!(conf.get("wal_keep_size"), None);
         assert_eq!(conf.get("wal_log_hints"), Some("on"));
     }

@@ -271,7 +271,7 @@ pub fn plain_primary(cluster: &Cluster, node: &Node) -> Result<()> {
     let own = format!(
         "listen_addresses = '*'\nport = {}\n\
          wal_retrieve_retry_interval = 200ms\n\
-         wal_keep_size = 1GB\nmax_slot_wal_keep_size = 5GB\nmax_replication_slots = 11\n\
+         wal_keep_size = 1GB\nmax_replication_slots = 11\n\
          recovery_init_sync_method = syncfs\n",
         node.address.port
     );

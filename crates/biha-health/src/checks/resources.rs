@@ -1,5 +1,6 @@
 //! Resources that run out: disk space, connection slots and transaction IDs.
 
+use biha_core::MEMBER_WAL_LIMIT;
 use serde::Deserialize;
 
 use super::server::{Answer, Subject};
@@ -38,7 +39,8 @@ const FREE_SPACE: &str = "\
 SELECT data.directory, data.free_bytes AS data, wal.free_bytes AS wal,
        (SELECT coalesce(sum(size), 0)::bigint FROM pg_ls_waldir()) AS wal_size,
        (SELECT CASE WHEN min(size) < 0 THEN 0 ELSE max(size) END
-        FROM unnest('{max_slot_wal_keep_size,wal_keep_size,max_wal_size}'::text[]) name, pg_size_bytes(current_setting(name)) size) AS wal_limit
+        FROM unnest('{max_slot_wal_keep_size,wal_keep_size,max_wal_size}'::text[]) name, pg_size_bytes(current_setting(name)) size) AS wal_limit,
+       (SELECT source = 'default' FROM pg_settings WHERE name = 'max_slot_wal_keep_size') AS is_limit_unset
 FROM biha.free_space() data, biha.free_space() wal
 WHERE data.holds = 'data' AND wal.holds = 'wal'";
 
@@ -137,11 +139,14 @@ struct FreeSpace {
     wal_size: i64,
     /// To what size pg_wal may grow while a member is away; 0 if there is no limit.
     wal_limit: i64,
+    /// biha's own limit applies instead.
+    is_limit_unset: bool,
 }
 
 impl FreeSpace {
     fn problem(&self) -> Option<Problem> {
-        let (wal, growth) = (bytes(self.wal), self.wal_limit - self.wal_size);
+        let limit = if self.is_limit_unset { MEMBER_WAL_LIMIT.cast_signed() } else { self.wal_limit };
+        let (wal, growth) = (bytes(self.wal), limit - self.wal_size);
         if self.data.min(self.wal) < MIN_FREE_BYTES {
             let remedy = format!(
                 "A leader whose disk is full switches over, and a follower whose disk is full falls behind. Enlarge the disk of {}, or \
@@ -221,6 +226,7 @@ mod tests {
                 wal: free * MB,
                 wal_size: 1000 * MB,
                 wal_limit: limit * MB,
+                is_limit_unset: false,
             }
             .problem()
         };

@@ -4,14 +4,17 @@
 use std::fs;
 use std::time::Instant;
 
-use anyhow::ensure;
+use anyhow::{Result, ensure};
+use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::node::StopMode;
 use biha_cluster_tests::provision;
 use biha_cluster_tests::run::{base_directory, make_directory};
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::poll_servers;
+use biha_cluster_tests::wait::{poll_servers, wait_until};
 
 use crate::common::{LONG_ENOUGH, keeps_little_wal, left_behind, left_behind_lines};
+use crate::verified_repairs::inject;
 
 #[test]
 fn a_follower_whose_wal_is_removed_says_so() {
@@ -35,6 +38,52 @@ fn a_follower_whose_wal_is_removed_says_so() {
             cluster.wait_caught_up(LONG_ENOUGH)
         },
     );
+}
+
+/// By default PostgreSQL limits no slot, and biha only those of the members.
+#[test]
+fn an_absent_member_loses_its_wal_and_a_consumer_does_not() {
+    let builder = Cluster::builder().small_segments().setting("wal_keep_size", "0");
+    run(test_name!(), builder, &left_behind_lines(), |cluster, _| {
+        let leader = cluster.settle()?;
+        leader.biha_value("SELECT biha.set_no_wal_on_follower(1000)")?;
+        ensure!(leader.value("SHOW max_slot_wal_keep_size")? == "-1", "all slots are limited");
+        leader.query("SELECT pg_create_physical_replication_slot('consumer', true)")?;
+        let away = cluster.others(leader.id)[0];
+        away.stop(StopMode::Fast)?;
+        let file = leader.value("SELECT pg_walfile_name(pg_current_wal_insert_lsn())")?;
+        let limits: Vec<_> = cluster
+            .others(away.id)
+            .into_iter()
+            .map(|node| inject(node, "little-member-wal"))
+            .collect::<Result<_>>()?;
+        let write =
+            || leader.query("SELECT pg_logical_emit_message(true, '', ''), pg_switch_wal(); CHECKPOINT");
+        let is_released = format!(
+            "SELECT pg_walfile_name(restart_lsn) > '{file}' FROM pg_replication_slots WHERE slot_name = 'biha_node_{}'",
+            away.id
+        );
+        wait_until("the member's slot to advance", LONG_ENOUGH, || {
+            write()?;
+            ensure!(leader.value(&is_released)? == "t", "it keeps the WAL");
+            Ok(())
+        })?;
+        write()?;
+        let path = leader.data.join("pg_wal").join(&file);
+        ensure!(path.exists(), "the consumer has lost its WAL");
+
+        leader.query("SELECT pg_drop_replication_slot('consumer')")?;
+        wait_until("the removal of the WAL", LONG_ENOUGH, || {
+            write()?;
+            ensure!(!path.exists(), "it is still there");
+            Ok(())
+        })?;
+        limits.iter().try_for_each(fs::remove_file)?;
+        let mark = away.log_mark();
+        away.start_unawaited()?;
+        away.wait_log(mark, "re-cloning this node", LONG_ENOUGH)?;
+        cluster.settle().map(drop)
+    });
 }
 
 /// The follower's slot on the leader, which had lost WAL, keeps WAL for it again.

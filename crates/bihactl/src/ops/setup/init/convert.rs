@@ -15,7 +15,7 @@ use crate::ops::setup::patroni::Patroni;
 use crate::ops::setup::{addresses, shared, upgraded, workers};
 use crate::outcome::{Advice, refused};
 use crate::plan::{self, Finish, NodeSpec};
-use crate::settings::{ServerSettings, first_node, keep_slots_unlimited};
+use crate::settings::{ServerSettings, first_node};
 use crate::sql::{Login, hba_mistakes, os_user, running_server, superuser_session};
 use crate::steps::{self, CommandLine};
 use crate::ui;
@@ -42,7 +42,6 @@ pub(super) fn run(
     let node = node_spec(args, args.node.server_port(Some(existing.port))?)?;
     check_ports(&mut findings, args, dir, &node);
     let mut conf = first_node(&existing.settings, existing.control.checksums, &wanted_settings(args, &node));
-    keep_slots_unlimited(&mut conf);
     // The addresses in a copy's files are those of another machine.
     if !args.is_copy {
         addresses::keep(&mut conf, &args.node, &existing.server, &existing.command_line)?;
