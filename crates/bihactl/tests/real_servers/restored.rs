@@ -120,6 +120,25 @@ fn a_backup_whose_members_are_unknown_becomes_a_cluster_only_by_force() {
 }
 
 #[test]
+fn a_restored_node_listens_on_all_addresses_only_if_its_original_did() {
+    let lost = Lost::new();
+    let (backup, command) = (lost.backup_command(), lost.restore_command());
+    let conf = |name: &str| lost.world.path(name).join("postgresql.biha.conf");
+    let original = fs::read_to_string(conf("backup")).expect("read");
+    for (name, former, expected) in [("n2", "192.0.2.1", "localhost"), ("n3", "0.0.0.0", "*")] {
+        let setting = |addresses: &str| format!("listen_addresses = '{addresses}'");
+        fs::write(conf("backup"), original.replace(&setting("127.0.0.1"), &setting(former)))
+            .expect("written");
+        let (data, ports) = (lost.world.path(name).display().to_string(), ports());
+        let mut args = vec!["init", "--from-backup", &backup, "--restore-command", &command, "--force"];
+        args.extend(lost.world.node(&data, &ports));
+        args.truncate(args.iter().position(|arg| *arg == "--listen-addresses").expect("the last option"));
+        assert!(lost.world.bihactl(&args).status.success());
+        assert!(fs::read_to_string(conf(name)).expect("read").contains(&setting(expected)), "{former}");
+    }
+}
+
+#[test]
 fn old_rows_are_looked_at_beside_the_cluster() {
     let lost = Lost::new();
     let until = lost.sql(&lost.ports.0, "SELECT at FROM t WHERE id = 3");

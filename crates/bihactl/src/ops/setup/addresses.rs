@@ -1,4 +1,4 @@
-//! A conversion opens no address besides that of `--host`, because `listen_addresses` may be a server's only protection.
+//! A conversion or a copy opens no address besides that of `--host`, because `listen_addresses` may be a server's only protection.
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use crate::conf::BihaConf;
 use crate::local_server::LocalServer;
 use crate::ui;
 
-const SETTING: &str = "listen_addresses";
+pub const SETTING: &str = "listen_addresses";
 
 /// Gives a server that is converted its former addresses and the node's own, unless the options name others. `command_line` has the
 /// settings with which the server was last started.
@@ -21,15 +21,33 @@ pub fn keep(
     server: &LocalServer,
     command_line: &[(String, String)],
 ) -> Result<()> {
-    // A container's addresses are its own, and change when it is created again.
-    if node.listen_addresses.is_some() || node.by_run {
+    if are_given(node) {
         return Ok(());
     }
     let former = match command_line.iter().rfind(|(name, _)| name == SETTING) {
         Some((_, value)) => value.clone(),
         None => server.setting(SETTING)?,
     };
-    let addresses = own_address::completed(&former, &node.host).unwrap_or(former);
+    set_with_host(conf, node, &former);
+    Ok(())
+}
+
+/// A copy has the client rules of its original, so it listens on all addresses only if that server does. Any other addresses of the
+/// `original` are those of another machine.
+pub fn inherit(conf: &mut BihaConf, node: &NodeOptions, original: &str) {
+    let is_wildcard = |name: &str| name == "*" || name.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+    if !are_given(node) && !own_address::items(original).any(is_wildcard) {
+        set_with_host(conf, node, "localhost");
+    }
+}
+
+/// A container's addresses are its own, and change when it is created again.
+fn are_given(node: &NodeOptions) -> bool {
+    node.listen_addresses.is_some() || node.by_run
+}
+
+fn set_with_host(conf: &mut BihaConf, node: &NodeOptions, others: &str) {
+    let addresses = own_address::completed(others, &node.host).unwrap_or_else(|| others.to_owned());
     conf.set(SETTING, &addresses);
     if is_local_only(&addresses) && !is_loopback(&node.host) {
         ui::warn(
@@ -42,7 +60,6 @@ pub fn keep(
     } else {
         ui::note(&format!("{SETTING} will be '{addresses}'. --listen-addresses names others"));
     }
-    Ok(())
 }
 
 /// Debian gives a machine's own name a loopback address by default.

@@ -41,7 +41,7 @@ pub struct NodeOptions {
     /// Port of biha's control channel [default: the PostgreSQL port + 1].
     #[arg(short = 'P', long, value_parser = clap::value_parser!(u16).range(1..), help_heading = "Node options")]
     pub biha_port: Option<u16>,
-    /// Addresses on which PostgreSQL and the control channel listen (listen_addresses) [default: those of a converted server and --host, otherwise all].
+    /// Addresses on which PostgreSQL and the control channel listen (listen_addresses) [default: all; a converted server keeps its own, and a copy of a server with fewer gets localhost, both with --host].
     #[arg(long, value_name = "LIST", help_heading = "Node options")]
     pub listen_addresses: Option<String>,
     /// Serve health checks and metrics over HTTP at this address, such as 10.0.0.1:8008 or *:8008 [default: off; an

@@ -42,8 +42,9 @@ pub(super) fn run(
     let node = node_spec(args, args.node.server_port(Some(existing.port))?)?;
     check_ports(&mut findings, args, dir, &node);
     let mut conf = first_node(&existing.settings, existing.control.checksums, &wanted_settings(args, &node));
-    // The addresses in a copy's files are those of another machine.
-    if !args.is_copy {
+    if args.is_copy {
+        addresses::inherit(&mut conf, &args.node, &existing.server.setting(addresses::SETTING)?);
+    } else {
         addresses::keep(&mut conf, &args.node, &existing.server, &existing.command_line)?;
     }
     let (finish, start_hint) = match patroni {
