@@ -117,8 +117,7 @@ pub fn first_node(now: &ServerSettings, checksums: bool, wanted: &Wanted<'_>) ->
     if !now.is_set("wal_keep_size") {
         conf.set("wal_keep_size", "1GB");
     }
-    // After a crash or a rewind a start syncs the data directory, file by file unless told otherwise.
-    conf.set("recovery_init_sync_method", "syncfs");
+    set_sync_method(&mut conf);
     if !checksums {
         conf.set("wal_log_hints", "on");
     }
@@ -133,9 +132,22 @@ pub fn further_node(leader: &BihaConf, libraries: Option<&str>, wanted: &Wanted<
     conf.set_identity(wanted.id, wanted.host, wanted.port, wanted.biha_port, wanted.listen_addresses);
     set_http_listen(&mut conf, leader, wanted);
     set_site(&mut conf, wanted);
+    set_sync_method(&mut conf);
     let libraries = libraries.or(leader.get("shared_preload_libraries")).unwrap_or("").to_owned();
     conf.set_libraries(&libraries);
     conf
+}
+
+/// After a crash or a rewind a start syncs the data directory, file by file unless told otherwise.
+fn set_sync_method(conf: &mut BihaConf) {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    conf.set("recovery_init_sync_method", sync_method(&release));
+}
+
+/// Before Linux 5.8, syncfs does not report every error.
+fn sync_method(kernel_release: &str) -> &'static str {
+    let version: Vec<u32> = kernel_release.split('.').map_while(|number| number.parse().ok()).collect();
+    if version >= vec![5, 8] { "syncfs" } else { "fsync" }
 }
 
 /// The leader's site is not that of another node.
@@ -156,7 +168,7 @@ fn set_http_listen(conf: &mut BihaConf, leader: &BihaConf, wanted: &Wanted<'_>) 
 }
 
 /// What keeps a referee small. It has few sessions, writes no WAL, and sends none.
-const REFEREE: [(&str, &str); 15] = [
+const REFEREE: [(&str, &str); 14] = [
     ("hot_standby", "on"),
     ("wal_level", "replica"),
     ("max_wal_senders", "0"),
@@ -170,7 +182,6 @@ const REFEREE: [(&str, &str); 15] = [
     ("huge_pages", "off"),
     ("min_wal_size", "2MB"),
     ("max_wal_size", "8MB"),
-    ("recovery_init_sync_method", "syncfs"),
     // As a standby without a primary it would poll for WAL, and log that, every five seconds.
     ("wal_retrieve_retry_interval", "1d"),
 ];
@@ -181,6 +192,7 @@ pub fn referee_node(leader: &BihaConf, use_ssl: bool, receives_wal: bool, wanted
     conf.set_identity(wanted.id, wanted.host, wanted.port, wanted.biha_port, wanted.listen_addresses);
     set_http_listen(&mut conf, leader, wanted);
     set_site(&mut conf, wanted);
+    set_sync_method(&mut conf);
     conf.set_libraries("");
     if !use_ssl {
         conf.set("biha.use_ssl", "off");
@@ -235,6 +247,13 @@ mod tests {
         }
         assert_eq!(conf.get("wal_log_hints"), None);
         assert_eq!(conf.get("max_slot_wal_keep_size"), None, "it would cost consumers their slots");
+    }
+
+    #[test]
+    fn syncfs_needs_a_kernel_that_reports_its_errors() {
+        let releases =
+            ["4.18.0-553.el8_10.x86_64", "5.4.0-216-generic", "", "5.8.0", "5.14.0-570.el9\n", "6.1.0"];
+        assert_eq!(releases.map(sync_method), ["fsync", "fsync", "fsync", "syncfs", "syncfs", "syncfs"]);
     }
 
     #[test]
