@@ -123,7 +123,7 @@ fn make_slot(cluster: &Cluster, leader: &Node) -> Result<()> {
 
 #[test]
 fn a_backup_server_goes_on_at_each_leader() {
-    run(test_name!(), builder(), &failover_lines(), |cluster, _| {
+    run(test_name!(), builder().setting("max_slot_wal_keep_size", "5GB"), &failover_lines(), |cluster, _| {
         let first = cluster.leader()?;
         make_slot(cluster, first)?;
         let mut consumer = receive(cluster)?;
