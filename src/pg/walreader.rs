@@ -110,7 +110,12 @@ struct Source {
     last_page: Lsn,
     /// A segment that is read from another file than its own.
     substitute: Option<(u64, PathBuf)>,
+    /// Is asked for each file before it is opened.
+    provide: Option<Provider>,
 }
+
+/// Puts the file of this name into the reader's directory. Returns whether it is there.
+type Provider = Box<dyn Fn(&str) -> bool>;
 
 impl Source {
     /// The file that holds a segment.
@@ -118,7 +123,13 @@ impl Source {
         if self.open.as_ref().is_none_or(|(open, _)| *open != number) {
             let file = match &self.substitute {
                 Some((substituted, path)) if *substituted == number => File::open(path).ok()?,
-                _ => self.files.open(&history::file_of(&self.history, number, self.files.segment_size)?)?,
+                _ => {
+                    let name = history::file_of(&self.history, number, self.files.segment_size)?;
+                    if self.provide.as_ref().is_some_and(|provide| !provide(&name)) {
+                        return None;
+                    }
+                    self.files.open(&name)?
+                }
             };
             self.open = Some((number, file));
         }
@@ -170,6 +181,7 @@ impl WalReader {
             open: None,
             last_page: Lsn(0),
             substitute: None,
+            provide: None,
         }));
         let mut routine =
             pg_sys::XLogReaderRoutine { page_read: Some(read_page), segment_open: None, segment_close: None };
@@ -191,6 +203,12 @@ impl WalReader {
     pub fn substitute(&mut self, number: u64, path: PathBuf) {
         // SAFETY: the source lives as long as this reader. PostgreSQL's reader, which also uses it, does not run now.
         unsafe { (*self.source).substitute = Some((number, path)) };
+    }
+
+    /// Has `provide` put each file into the directory before it is opened. The function returns whether the file is there.
+    pub fn provide_files_with(&mut self, provide: impl Fn(&str) -> bool + 'static) {
+        // SAFETY: as in `substitute`.
+        unsafe { (*self.source).provide = Some(Box::new(provide)) };
     }
 
     /// Whether the pages of this range, which begins with a page, and the records that lie wholly within it are valid.

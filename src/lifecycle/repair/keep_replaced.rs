@@ -90,7 +90,10 @@ impl Overwritten {
         }
         // The files may have commits that no other node has. A re-clone keeps all of them.
         let discarded = discarded.ok_or_else(|| RepairFailure {
-            text: "this node's WAL cannot be read, so it is unknown what a rewind would overwrite".into(),
+            text: format!(
+                "it is unknown what a rewind would overwrite: {}",
+                footprint.unknown.as_deref().unwrap_or_default()
+            ),
             transient: false,
         })?;
         Self::read(source, footprint, discarded).map(Some).map_err(|error| RepairFailure {

@@ -17,6 +17,7 @@ mod pg15_control_file;
 mod pg_rewind_output;
 mod program_output;
 pub mod reclone;
+mod removed_wal;
 pub mod restore;
 pub mod result;
 pub mod resume;

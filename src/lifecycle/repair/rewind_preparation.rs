@@ -15,11 +15,11 @@ use super::keep_lost_wal::{self, Kept};
 use super::keep_replaced::Overwritten;
 use super::lost_hints::LostHints;
 use super::pg_rewind_output::{self, Ending};
-use super::rewind_program;
 use super::source_files::Lengths;
 use super::source_follower::Follower;
 use super::source_server::{self, Source};
 use super::source_standing::Standings;
+use super::{removed_wal, rewind_program};
 use crate::files::pause_point;
 use crate::files::replaced::count_repair;
 use crate::lifecycle::data_directory::DataDirectory;
@@ -111,6 +111,9 @@ fn prepare_against(data: &DataDirectory, conninfo: &str) -> Result<Prepared, Not
 
     // Read the WAL that will be discarded, and check that the source has the data that pg_rewind will take from there.
     let (footprint, discarded) = Footprint::extended(fork);
+    if discarded.is_none() && removed_wal::restore(fork, &control) {
+        return prepare_against(data, conninfo);
+    }
     if let Some(wal) = &discarded
         && standings.requires_history_check()
     {

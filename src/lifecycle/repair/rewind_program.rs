@@ -11,11 +11,11 @@ use super::pg_rewind_output::{self, Ending};
 use super::pg15_control_file::{self, DryRunTarget};
 use super::program_output::ProgramOutput;
 use super::rewind_progress::RewindProgress;
-use crate::files::{paths, pause_point, remove_tree};
+use crate::files::{paths, pause_point};
 use crate::lifecycle::data_directory::{DataDirectory, Stage};
 use crate::members::conninfo;
 use crate::pg::intercept::source_view;
-use crate::pg::{exec, postmaster};
+use crate::pg::postmaster;
 
 /// A pg_rewind that does nothing for so long is killed.
 const STALLED: Duration = Duration::from_secs(120);
@@ -49,7 +49,9 @@ pub fn run(data: &DataDirectory, source: &str, session_options: &str) -> io::Res
     let started = ProgramOutput::logged_to(paths::REWIND_LOG.as_ref()).and_then(|output| {
         let mut command = pg_rewind("rewind-run", &work, &conninfo::for_transfer(source), &output)?;
         command.env("PGOPTIONS", session_options);
-        add_options(&mut command, &work);
+        // --progress has it say when it is about to make the first change. Without --no-sync it would sync file by file,
+        // which takes seconds. All that it has written is synced at once afterwards.
+        command.args(["--no-sync", "--progress"]);
         Ok((ChildProcess::start(command)?, output))
     });
     let (process, output) = match started {
@@ -121,34 +123,7 @@ fn pg_rewind(point: &str, target: &Path, source: &str, output: &ProgramOutput) -
     Ok(command)
 }
 
-/// Adds the options with which pg_rewind changes files.
-fn add_options(command: &mut Command, target: &Path) {
-    // --progress has it say when it is about to make the first change. Without --no-sync it would sync file by file,
-    // which takes seconds. All that it has written is synced at once afterwards.
-    command.args(["--no-sync", "--progress"]);
-    let config_file = postmaster::config_file();
-    if reveal_restore_command(target, &config_file) {
-        command.arg("--restore-target-wal").arg("--config-file").arg(config_file);
-    }
-}
-
 /// biha reads the program's messages.
 fn in_english(command: &mut Command) -> &mut Command {
     command.env("LC_ALL", "C").stdin(Stdio::null())
-}
-
-/// Has the operator set a restore_command? biha's own settings hide it while no leader is known. So their file is
-/// removed first; the next start rewrites it.
-fn reveal_restore_command(data: &Path, config_file: &Path) -> bool {
-    if remove_tree(paths::SERVER_CONF.as_ref()).is_err() {
-        return false;
-    }
-    let mut config = std::ffi::OsString::from("config_file=");
-    config.push(config_file);
-    let mut command = Command::new(postmaster::executable());
-    command.arg("-D").arg(data).arg("-c").arg(config).args(["-C", "restore_command"]);
-    in_english(&mut command).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-    exec::spawn(&mut command, exec::Attachment::SameGroup)
-        .and_then(|child| child.wait_with_output())
-        .is_ok_and(|output| output.status.success() && !output.stdout.trim_ascii().is_empty())
 }

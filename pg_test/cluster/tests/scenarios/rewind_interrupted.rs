@@ -19,6 +19,7 @@ use biha_cluster_tests::scenario::{Figures, judge, run};
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, expect_stays_down, failover_lines, step_until};
+use crate::replaced_data::has_set;
 
 /// Rows of a table that all nodes have, and that only the old leader changes. Some 20 MB have to be copied back.
 const ROWS: u32 = 80_000;
@@ -246,7 +247,10 @@ fn a_rewind_that_cannot_work_is_an_error() {
         old.start()?;
         old.wait_state(&["NODE_ERROR"], LONG_ENOUGH)?;
         let error = old.biha_value("SELECT type || ': ' || message FROM biha.error_details()")?;
-        ensure!(error.starts_with("REWIND_FAILED: error: could not open file"), "the error is {error}");
+        ensure!(
+            error.starts_with("REWIND_FAILED: it is unknown what a rewind would overwrite"),
+            "the error is {error}"
+        );
         ensure!(old.value("SELECT count(*) > 0 FROM common WHERE n < 0")? == "t", "its own WAL is gone");
         expect_nothing_left(old)?;
         for entry in fs::read_dir(cluster.directory.join(AWAY))? {
@@ -260,26 +264,22 @@ fn a_rewind_that_cannot_work_is_an_error() {
     });
 }
 
-/// pg_rewind takes missing WAL from the archive. The restore command writes bytes that are not UTF-8, as programs in
-/// other locales do, and pg_rewind's own messages must still be understood.
+/// With the missing WAL from the archive, a rewind makes its checks, and keeps what it overwrites.
 #[test]
 fn a_rewind_takes_wal_from_the_archive() {
     let mut lines = failover_lines();
-    lines.push(expect("WARNING:  could not save the WAL that only this node has", "it is not there"));
     const MISPLACED: &str = "parameter \"restore_command\" is set after";
     lines.push(expect(MISPLACED, "people append it to the file"));
     run(test_name!(), Cluster::builder(), &lines, |cluster, figures| {
         let (old, oracle) = diverge_without_wal(cluster)?;
         let archive = cluster.directory.join(AWAY);
-        // PostgreSQL removes one of two backslashes when it reads the configuration file.
-        let restore = format!(r#"printf "arr\\352t\\n" >&2; cp "{}/%f" "%p""#, archive.display());
+        let restore = format!(r#"cp "{}/%f" "%p""#, archive.display());
         old.append("postgresql.conf", &format!("restore_command = '{restore}'\n"))?;
         let mark = old.log_mark();
         old.start()?;
         old.wait_log(mark, MISPLACED, LONG_ENOUGH)?;
         cluster.wait_healthy(LONG_ENOUGH)?;
-        let said = fs::read(old.data.join("pg_biha/rewind.log"))?;
-        ensure!(String::from_utf8(said).is_err(), "the archive was not asked, or said nothing");
+        ensure!(has_set(old, "0001-rewind"), "the rewind has kept nothing");
         ensure!(old.value("SHOW biha.id")? == old.id.to_string(), "it has the files of another node");
         ensure!(old.value("SELECT count(*) FROM common WHERE n < 0")? == "0", "it was not rewound");
         judge_others(cluster, oracle, figures)
