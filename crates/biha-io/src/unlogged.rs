@@ -190,7 +190,13 @@ fn is_init_fork(name: &str) -> bool {
 }
 
 fn link(file: &Path, new_name: &Path) -> io::Result<()> {
-    fs::hard_link(file, new_name).map_err(|error| files::with_path(new_name, &error))
+    // Not every file system has hard links.
+    let copy = || fs::copy(file, new_name).and_then(|_| fs::File::open(new_name)?.sync_all());
+    let linked = fs::hard_link(file, new_name).or_else(|error| match error.kind() {
+        io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported => copy(),
+        _ => Err(error),
+    });
+    linked.map_err(|error| files::with_path(new_name, &error))
 }
 
 #[cfg(test)]

@@ -12,6 +12,14 @@ use crate::lifecycle::server_lock;
 use crate::pg::exec::{self, Output};
 use crate::pg::postmaster;
 
+/// The environment variable that marks the new image.
+const RESTARTED: &str = "BIHA_RESTARTED_IN_PLACE";
+
+/// Whether this server was started by a restart in place, and not by an operator or a service manager.
+pub fn has_restarted_in_place() -> bool {
+    std::env::var_os(RESTARTED).is_some()
+}
+
 /// How this server was started: all that is needed to start it again.
 pub struct Image {
     arguments: Vec<CString>,
@@ -57,6 +65,7 @@ impl Image {
             exec::set_variable("PGDATA", Some(pgdata.as_os_str()));
         }
         exec::set_variable("PG_GRANDPARENT_PID", None);
+        exec::set_variable(RESTARTED, Some("1".as_ref()));
         let error = match exec::close_others_on_exec().and_then(|()| server_lock::keep_on_exec()) {
             Ok(()) => exec::execute(&self.arguments),
             Err(error) => error,

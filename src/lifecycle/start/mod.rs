@@ -27,7 +27,7 @@ use pgrx::PgLogLevel;
 pub use self::required_settings::recovery_target;
 use super::messages::report;
 use super::repair::{reclone, result};
-use super::restart::reexec::Image;
+use super::restart::reexec::{Image, has_restarted_in_place};
 use crate::board::{MemberStatus, Status};
 use crate::files::server_conf::ServerConf;
 use crate::files::{fallback_conf, paths, referee, remove_tree, standby_signal, state_files};
@@ -95,10 +95,15 @@ pub fn prepare(first: bool) -> Result<(), Refusal> {
     };
     // A node that starts is finished, even if the bihactl that made it was cut short.
     remove_tree(Path::new(paths::UNFINISHED)).map_err(|e| could_not("remove bihactl's mark", &e))?;
-    unlogged::before_start().map_err(|error| Refusal {
-        text: format!("could not keep the content of unlogged tables: {error}"),
-        hint: "A start would empty them. Remove the cause, and start the server again.",
-    })?;
+    if let Err(error) = unlogged::before_start() {
+        let text = format!("could not keep the content of unlogged tables: {error}");
+        // After a crash or a demotion that content is lost anyway, and the cluster needs this node's vote.
+        if first && !has_restarted_in_place() {
+            let hint = "A start would empty them. Remove the cause, and start the server again.";
+            return Err(Refusal { text, hint });
+        }
+        report(PgLogLevel::WARNING, text, None);
+    }
     standby_signal::write().map_err(|e| could_not("create file \"standby.signal\"", &e))?;
     // PostgreSQL removes the request only at the first start, and would obey it after a crash without an election.
     remove_tree(Path::new(xlog::PROMOTE_FILE))
