@@ -104,7 +104,7 @@ fn of_servers<'a>(config: &ClusterConfig, members: impl IntoIterator<Item = &'a 
         false => "sslmode=prefer channel_binding=disable",
     };
     format!(
-        "{} user=biha_replication_user passfile={} {protection} {} gssencmode=disable{} \
+        "{} user=biha_replication_user passfile={} {protection} {} ssl_min_protocol_version=TLSv1.2 gssencmode=disable{} \
          connect_timeout=5 keepalives_idle=2 keepalives_interval=1 keepalives_count=3 tcp_user_timeout=5000",
         conninfo_of_servers(members),
         quote_conninfo_value(&passfile.to_string_lossy()),

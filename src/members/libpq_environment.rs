@@ -7,7 +7,7 @@
 use std::env;
 use std::ffi::OsString;
 
-use crate::pg::exec;
+use crate::pg::{compat, exec};
 
 /// What goes into connections whose connection string does not say otherwise, in the order of libpq's manual. biha's strings name
 /// host, port, database, user, password file and the use of encryption. PostgreSQL itself reads PGPORT, PGDATESTYLE and
@@ -40,13 +40,18 @@ const VARIABLES: [&str; 22] = [
     "PGSYSCONFDIR",
 ];
 
+/// A server of version 15 may load a later libpq, which reads PGREQUIREAUTH. biha's strings cannot override it there.
+fn variables() -> impl Iterator<Item = &'static str> {
+    VARIABLES.into_iter().chain(compat::PASSWORD_IS_SECRET.is_empty().then_some("PGREQUIREAUTH"))
+}
+
 /// A variable is kept under its own name after this, so that it is still there after a restart in place.
 const KEPT: &str = "BIHA_KEPT_";
 
 /// Takes the variables out of this process's environment. To be called in `_PG_init` of the postmaster, before anything
 /// connects to another member.
 pub fn hide() {
-    for name in VARIABLES {
+    for name in variables() {
         if let Some(value) = env::var_os(name) {
             exec::set_variable(&format!("{KEPT}{name}"), Some(&value));
             exec::set_variable(name, None);
@@ -56,5 +61,5 @@ pub fn hide() {
 
 /// The variables as the administrator has set them.
 pub fn hidden() -> impl Iterator<Item = (&'static str, OsString)> {
-    VARIABLES.into_iter().filter_map(|name| Some((name, env::var_os(format!("{KEPT}{name}"))?)))
+    variables().filter_map(|name| Some((name, env::var_os(format!("{KEPT}{name}"))?)))
 }

@@ -214,7 +214,8 @@ fn fails_for_libpq(address: SocketAddr) -> bool {
     /// The exit status for `PQPING_NO_RESPONSE`.
     const NO_RESPONSE: i32 = 2;
     let options = format!(
-        "hostaddr={} port={} user={} dbname={} sslmode=require gssencmode=disable sslrootcert=/dev/null/none sslcert=/dev/null/none",
+        "hostaddr={} port={} user={} dbname={} sslmode=require ssl_min_protocol_version=TLSv1.2 gssencmode=disable \
+         sslrootcert=/dev/null/none sslcert=/dev/null/none",
         address.ip(),
         address.port(),
         role::ROLE,
