@@ -370,8 +370,9 @@ fn replication(page: &mut Page, seen: &Snapshot) {
         "Time until the slot is lost if its consumer does not advance, at the WAL rate of the last ten minutes.",
     );
     for (name, bytes) in retained() {
-        let is_members = NodeId::from_server_name(name).is_some();
-        let budget = if is_members { server.member_slot_budget } else { server.slot_budget };
+        let is_used = seen.details.slots.iter().any(|slot| slot.name == *name && slot.user.is_some());
+        let is_absent_members = NodeId::from_server_name(name).is_some() && !is_used;
+        let budget = if is_absent_members { server.member_slot_budget } else { server.slot_budget };
         if let Some(seconds) = rate::seconds_left(bytes, budget, seen.details.wal_rate) {
             page.value("slot_left_seconds", &[("slot", name)], seconds);
         }

@@ -38,9 +38,10 @@ FROM pg_prepared_xacts WHERE prepared < now() - interval '1 hour' ORDER BY prepa
 const FREE_SPACE: &str = "\
 SELECT data.directory, data.free_bytes AS data, wal.free_bytes AS wal,
        (SELECT coalesce(sum(size), 0)::bigint FROM pg_ls_waldir()) AS wal_size,
-       (SELECT CASE WHEN min(size) < 0 THEN 0 ELSE max(size) END
+       (SELECT max(size)
         FROM unnest('{max_slot_wal_keep_size,wal_keep_size,max_wal_size}'::text[]) name, pg_size_bytes(current_setting(name)) size) AS wal_limit,
-       (SELECT source = 'default' FROM pg_settings WHERE name = 'max_slot_wal_keep_size') AS is_limit_unset
+       (SELECT source = 'default' FROM pg_settings WHERE name = 'max_slot_wal_keep_size') AS is_limit_unset,
+       current_setting('max_slot_wal_keep_size') = '-1' AS is_unlimited
 FROM biha.free_space() data, biha.free_space() wal
 WHERE data.holds = 'data' AND wal.holds = 'wal'";
 
@@ -137,15 +138,20 @@ struct FreeSpace {
     data: i64,
     wal: i64,
     wal_size: i64,
-    /// To what size pg_wal may grow while a member is away; 0 if there is no limit.
+    /// The largest of the settings that determine the size of pg_wal.
     wal_limit: i64,
     /// biha's own limit applies instead.
     is_limit_unset: bool,
+    is_unlimited: bool,
 }
 
 impl FreeSpace {
     fn problem(&self) -> Option<Problem> {
-        let limit = if self.is_limit_unset { MEMBER_WAL_LIMIT.cast_signed() } else { self.wal_limit };
+        let limit = match (self.is_limit_unset, self.is_unlimited) {
+            (true, _) => self.wal_limit.max(MEMBER_WAL_LIMIT.cast_signed()),
+            (false, true) => 0,
+            (false, false) => self.wal_limit,
+        };
         let (wal, growth) = (bytes(self.wal), limit - self.wal_size);
         if self.data.min(self.wal) < MIN_FREE_BYTES {
             let remedy = format!(
@@ -227,6 +233,7 @@ mod tests {
                 wal_size: 1000 * MB,
                 wal_limit: limit * MB,
                 is_limit_unset: false,
+                is_unlimited: false,
             }
             .problem()
         };

@@ -88,7 +88,9 @@ impl Slot {
         if !leads && (member.is_some() || self.is_copy) {
             return Vec::new();
         }
-        if self.wal_status.as_deref() == Some("lost") {
+        // At its own limit biha advances the slot, which PostgreSQL therefore never marks as lost.
+        let is_advanced = self.own_limit().is_some_and(|limit| self.kept >= limit);
+        if self.wal_status.as_deref() == Some("lost") || is_advanced {
             return vec![self.lost(member)];
         }
         let near_limit = self.used_percent().filter(|percent| *percent >= WARNING_PERCENT).map(|percent| {
@@ -109,13 +111,16 @@ impl Slot {
         is_unused.then(|| self.unused(leads)).into_iter().chain(near_limit).collect()
     }
 
+    /// biha's limit, if it applies: to the slot of a member that does not stream.
+    fn own_limit(&self) -> Option<i64> {
+        let applies = self.is_limit_unset && !self.active && NodeId::from_server_name(&self.name).is_some();
+        applies.then_some(MEMBER_WAL_LIMIT.cast_signed())
+    }
+
     fn used_percent(&self) -> Option<i64> {
         let limit = match self.safe {
             Some(safe) => self.kept.saturating_add(safe.max(0)),
-            None if self.is_limit_unset && NodeId::from_server_name(&self.name).is_some() => {
-                MEMBER_WAL_LIMIT.cast_signed()
-            }
-            None => return None,
+            None => self.own_limit()?,
         };
         Some(self.kept.saturating_mul(100) / limit.max(1))
     }
@@ -210,6 +215,19 @@ mod tests {
         assert_eq!(codes(&slot("biha_node_2", "reserved", 80), true), [Code::SlotNearLimit]);
         assert_eq!(codes(&slot("biha_node_2", "lost", 0), true), [Code::SlotLost]);
         assert_eq!(codes(&slot("biha_node_2", "lost", 0), false), []);
+    }
+
+    #[test]
+    fn without_a_setting_only_an_absent_members_slot_has_a_limit() {
+        let limit = MEMBER_WAL_LIMIT.cast_signed();
+        let found = |name, active, kept| {
+            codes(&Slot { safe: None, is_limit_unset: true, active, ..slot(name, "reserved", kept) }, true)
+        };
+        assert_eq!(found("biha_node_2", false, limit / 2), []);
+        assert_eq!(found("biha_node_2", false, limit - 1), [Code::SlotNearLimit]);
+        assert_eq!(found("biha_node_2", false, limit), [Code::SlotLost]);
+        assert_eq!(found("biha_node_2", true, limit), []);
+        assert_eq!(found("barman", false, limit), [Code::SlotUnused]);
     }
 
     #[test]
