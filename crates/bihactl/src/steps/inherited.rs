@@ -34,6 +34,8 @@ pub struct Inherited {
     pub parameters: Vec<String>,
     /// biha's own settings in postgresql.biha.conf, which are removed with that file.
     pub dropped: Vec<String>,
+    /// The value in postgresql.biha.conf. A postgresql.conf from outside the backup has another one.
+    pub listen_addresses: Option<String>,
 }
 
 impl Inherited {
@@ -48,7 +50,11 @@ impl Inherited {
         let dropped =
             conf.names().into_iter().filter(|name| name.starts_with("biha.") && !IDENTITY.contains(name));
         let dropped = dropped.map(str::to_owned).filter(|name| !parameters.contains(name)).collect();
-        Ok(Inherited { parameters, dropped })
+        Ok(Inherited {
+            parameters,
+            dropped,
+            listen_addresses: conf.get("listen_addresses").map(str::to_owned),
+        })
     }
 
     /// Replaces the backup's parameters in postgresql.conf by the leader's parameters of the time that a recovery has reached.

@@ -110,7 +110,8 @@ pub fn run(args: &CloneCopy) -> Result<()> {
     links.refuse_shared(None)?;
     links.hard.iter().try_for_each(|link| links.replace_by_copy(link))?;
     Receipt::remove(&dir.path)?;
-    Inherited::read(&dir)?.tell(node.successor(), &DETACHED.map(|(name, _)| name));
+    let inherited = Inherited::read(&dir)?;
+    inherited.tell(node.successor(), &DETACHED.map(|(name, _)| name));
     pid_file::remove_from_copy(&dir.path)?;
     detach(&dir, &server, &args.username.clone().unwrap_or_else(os_user))?;
     recover(args, &dir, &server)?;
@@ -119,6 +120,7 @@ pub fn run(args: &CloneCopy) -> Result<()> {
     let converted = init::run(&init::InitOptions {
         no_encryption: args.no_encryption,
         is_copy: true,
+        original_addresses: inherited.listen_addresses,
         was_member: dir.biha,
         ..conversion
     });

@@ -9,6 +9,7 @@ use super::options::NodeOptions;
 use crate::checks::is_loopback;
 use crate::conf::BihaConf;
 use crate::local_server::LocalServer;
+use crate::outcome::{Advice, refused};
 use crate::ui;
 
 pub const SETTING: &str = "listen_addresses";
@@ -28,28 +29,9 @@ pub fn keep(
         Some((_, value)) => value.clone(),
         None => server.setting(SETTING)?,
     };
-    set_with_host(conf, node, &former);
-    Ok(())
-}
-
-/// A copy has the client rules of its original, so it listens on all addresses only if that server does. Any other addresses of the
-/// `original` are those of another machine.
-pub fn inherit(conf: &mut BihaConf, node: &NodeOptions, original: &str) {
-    let is_wildcard = |name: &str| name == "*" || name.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
-    if !are_given(node) && !own_address::items(original).any(is_wildcard) {
-        set_with_host(conf, node, "localhost");
-    }
-}
-
-/// A container's addresses are its own, and change when it is created again.
-fn are_given(node: &NodeOptions) -> bool {
-    node.listen_addresses.is_some() || node.by_run
-}
-
-fn set_with_host(conf: &mut BihaConf, node: &NodeOptions, others: &str) {
-    let addresses = own_address::completed(others, &node.host).unwrap_or_else(|| others.to_owned());
+    let addresses = with_host(&former, node);
     conf.set(SETTING, &addresses);
-    if is_local_only(&addresses) && !is_loopback(&node.host) {
+    if is_unreachable(&addresses, node) {
         ui::warn(
             &format!("{SETTING} will be '{addresses}', at which other machines cannot reach this node"),
             &format!(
@@ -58,8 +40,46 @@ fn set_with_host(conf: &mut BihaConf, node: &NodeOptions, others: &str) {
             ),
         );
     } else {
-        ui::note(&format!("{SETTING} will be '{addresses}'. --listen-addresses names others"));
+        announce(&addresses);
     }
+    Ok(())
+}
+
+/// A copy has the client rules of its original, so it listens on all addresses only if that server does. Any other addresses of the
+/// `original` are those of another machine.
+pub fn inherit(conf: &mut BihaConf, node: &NodeOptions, original: &str) -> Result<()> {
+    let is_wildcard = |name: &str| name == "*" || name.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
+    if are_given(node) || own_address::items(original).any(is_wildcard) {
+        return Ok(());
+    }
+    let addresses = with_host("localhost", node);
+    if is_unreachable(&addresses, node) {
+        let text = format!(
+            "the original does not listen on all addresses, and \"{}\" is no network address of this machine",
+            node.host
+        );
+        return Err(refused(text).hint("Name this node's addresses with --listen-addresses."));
+    }
+    conf.set(SETTING, &addresses);
+    announce(&addresses);
+    Ok(())
+}
+
+/// A container's addresses are its own, and change when it is created again.
+fn are_given(node: &NodeOptions) -> bool {
+    node.listen_addresses.is_some() || node.by_run
+}
+
+fn with_host(others: &str, node: &NodeOptions) -> String {
+    own_address::completed(others, &node.host).unwrap_or_else(|| others.to_owned())
+}
+
+fn is_unreachable(addresses: &str, node: &NodeOptions) -> bool {
+    is_local_only(addresses) && !is_loopback(&node.host)
+}
+
+fn announce(addresses: &str) {
+    ui::note(&format!("{SETTING} will be '{addresses}'. --listen-addresses names others"));
 }
 
 /// Debian gives a machine's own name a loopback address by default.

@@ -20,6 +20,8 @@ biha_host: "{{ inventory_hostname }}"
 biha_port: 5432
 # The address of the health checks and metrics, such as "*:8008". Load balancers need it.
 biha_http_listen: ""
+# PostgreSQL's addresses on a new node, such as "*". By default bihactl chooses them.
+biha_listen_addresses: ""
 # regular, referee or referee_with_wal.
 biha_mode: regular
 # The durability level of a new cluster, as for "bihactl init --durability". Empty is the default level, node,continue.

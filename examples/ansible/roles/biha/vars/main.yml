@@ -18,6 +18,7 @@ biha_node_options: "{{ ['--if-not-exists', '--biha-node-id=' ~ biha_node_id, '--
 biha_creation_options: >-
   {{ biha_node_options + ['--port=' ~ biha_port]
      + (['--http-listen=' ~ biha_http_listen] if biha_http_listen else [])
+     + (['--listen-addresses=' ~ biha_listen_addresses] if biha_listen_addresses else [])
      + (['--bindir=' ~ biha_bindir] if biha_service | bool else ['--start']) }}
 
 biha_archive_command: pgbackrest --stanza={{ biha_stanza }} archive-push %p

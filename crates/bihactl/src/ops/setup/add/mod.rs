@@ -280,7 +280,7 @@ fn join(args: &AddOptions, local: LocalNode, magic: Magic, cluster: JoinedCluste
     if args.convert_standby && !args.is_restored {
         addresses::keep(&mut conf, &args.node, &server, &last_command_line(&dir.path))?;
     } else {
-        addresses::inherit(&mut conf, &args.node, leader_conf.get(addresses::SETTING).unwrap_or_default());
+        addresses::inherit(&mut conf, &args.node, &facts.listen_addresses)?;
     }
     let (mut steps, by_hand) = steps(args, &dir, &cluster, node.id)?;
     let (command_line, mut additions) = match &patroni {

@@ -26,6 +26,7 @@ pub struct LeaderFacts {
     tablespaces: Vec<PathBuf>,
     /// Does the control channel use TLS?
     pub use_ssl: bool,
+    pub listen_addresses: String,
     capacity: Capacity,
 }
 
@@ -64,7 +65,7 @@ pub fn facts(client: &mut Client, id: NodeId) -> Result<LeaderFacts> {
           WHERE spcname NOT IN ('pg_default', 'pg_global')), \
          coalesce(current_setting('biha.use_ssl', true), 'on'), \
          current_setting('max_wal_senders')::bigint, current_setting('max_replication_slots')::bigint, \
-         (SELECT count(*) FROM pg_replication_slots WHERE slot_name <> $1)",
+         (SELECT count(*) FROM pg_replication_slots WHERE slot_name <> $1), current_setting('listen_addresses')",
         &[&id.server_name()],
     );
     let row = row.map_err(|e| server_error(&e))?;
@@ -76,6 +77,7 @@ pub fn facts(client: &mut Client, id: NodeId) -> Result<LeaderFacts> {
         size: u64::try_from(row.get::<_, i64>(3))?,
         tablespaces: tablespaces.into_iter().flatten().map(PathBuf::from).collect(),
         use_ssl: row.get::<_, &str>(5) != "off",
+        listen_addresses: row.get(9),
         capacity: Capacity {
             max_wal_senders: row.get(6),
             max_replication_slots: row.get(7),

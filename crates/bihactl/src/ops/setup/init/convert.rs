@@ -43,7 +43,8 @@ pub(super) fn run(
     check_ports(&mut findings, args, dir, &node);
     let mut conf = first_node(&existing.settings, existing.control.checksums, &wanted_settings(args, &node));
     if args.is_copy {
-        addresses::inherit(&mut conf, &args.node, &existing.server.setting(addresses::SETTING)?);
+        let configured = existing.server.setting(addresses::SETTING)?;
+        addresses::inherit(&mut conf, &args.node, args.original_addresses.as_ref().unwrap_or(&configured))?;
     } else {
         addresses::keep(&mut conf, &args.node, &existing.server, &existing.command_line)?;
     }

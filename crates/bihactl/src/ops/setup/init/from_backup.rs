@@ -39,7 +39,8 @@ pub(super) fn run(args: &InitOptions) -> Result<()> {
         Some(config) => with_former_config(args, config, &server, &mut findings)?,
         None => args.clone(),
     };
-    let args = &InitOptions { is_copy: true, ..args };
+    let args =
+        &InitOptions { is_copy: true, original_addresses: former.inherited.listen_addresses.clone(), ..args };
     let external_config = server.has_external_config().then(|| server.config_file.clone());
     former.inherited.tell(args.node.successor(), &[]);
     convert::run(args, &dir, server, findings, None).inspect_err(|_| restoration.note_copy())?;

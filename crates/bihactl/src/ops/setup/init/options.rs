@@ -106,6 +106,9 @@ pub struct InitOptions {
     /// The server is a copy or a restored backup, and so has none of the standbys that its settings name.
     #[arg(skip)]
     pub is_copy: bool,
+    /// `listen_addresses` of the member of which the server is a copy.
+    #[arg(skip)]
+    pub original_addresses: Option<String>,
     /// The server is a copy of a member, from which biha has been removed.
     #[arg(skip)]
     pub was_member: bool,
@@ -141,6 +144,7 @@ impl InitOptions {
             without_effect: InitWithoutEffect::default(),
             former_settings: None,
             is_copy: false,
+            original_addresses: None,
             was_member: false,
         }
     }
