@@ -168,8 +168,10 @@ fn cause_at_start(client: &Client, condition: Condition<'_>, template: &CStr) ->
     match (condition.routine.to_bytes(), &condition.code()) {
         // The role may not log in, or has reached its own limit.
         (b"InitializeSessionUserId", _) => None,
-        // The role lacks CONNECT. The server forgets its clients at a restart, and no check of the catalog knows who needs that privilege.
-        (b"CheckMyDatabase", b"42501") => Some(Cause::Policy),
+        // The role lacks CONNECT. The server forgets its clients at a restart, so a new one may be an application or only a monitoring agent.
+        (b"CheckMyDatabase", b"42501") => {
+            Some(if client.was_admitted() { Cause::Policy } else { Cause::Unknown })
+        }
         // The database is closed to all clients, which may be intended, as for template0.
         (b"CheckMyDatabase", b"55000" | b"53300") => client.was_admitted().then_some(Cause::Policy),
         // The database's locale is missing.

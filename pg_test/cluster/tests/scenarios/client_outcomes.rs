@@ -367,11 +367,15 @@ fn a_revoked_connect_privilege_is_reported_after_a_restart() {
         node.prepend("pg_hba.conf", "host all app all trust\n")?;
         node.restart(StopMode::Fast)?;
         cluster.wait_leader(LONG_ENOUGH)?;
-        wait_severity(node, Code::DatabaseUnusable, "critical", || {
+        wait_severity(node, Code::CheckIncomplete, "error", || {
             expect_failure(attempt(node, "app", "shop", INSERT))
         })?;
+        ensure!(
+            listed_severity(node, Code::DatabaseUnusable)?.is_empty(),
+            "the role may never have had access"
+        );
         node.query("GRANT CONNECT ON DATABASE shop TO app")?;
-        wait_severity(node, Code::DatabaseUnusable, "", || attempt(node, "app", "shop", INSERT))
+        wait_severity(node, Code::CheckIncomplete, "", || attempt(node, "app", "shop", INSERT))
     });
 }
 
