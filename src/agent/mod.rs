@@ -241,17 +241,20 @@ impl Agent {
     fn announce_slots(&mut self, id: OrderId, limit: Duration) {
         let Some(status) = board::status() else { return };
         self.maintain_slots(&status);
+        wait::until(limit, || !self.has_new_slot_list(&status) || order::is_superseded(id));
+    }
+
+    /// Whether the followers may not have compared their copies with the current list of this leader's slots yet.
+    fn has_new_slot_list(&self, status: &Status) -> bool {
         let heartbeat = Duration::from_millis(status.config.settings.heartbeat_send_period.into());
-        if let Some(changed_at) = self.slots.changed_at() {
-            wait::until(limit, || {
-                changed_at.elapsed() > MAINTENANCE + 5 * heartbeat || order::is_superseded(id)
-            });
-        }
+        self.slots.changed_at().is_some_and(|at| at.elapsed() <= MAINTENANCE + 5 * heartbeat)
     }
 
     fn maintain_slots(&mut self, status: &Status) {
         let needed = self.archive.needs(status);
         if let Some((slots, logical)) = self.slots.maintain(status, needed) {
+            // The controller must not find a new list before it knows that the list is new.
+            slots::readiness::report(status, self.has_new_slot_list(status));
             // The controller sends this to the followers beside the heartbeats.
             let archived = self.archive.lead();
             board::leader_wal::set_own(LeaderWal { archived, slots, logical, page: None });
@@ -301,7 +304,7 @@ impl Agent {
             self.wal_rate.measure();
             self.maintain_slots(status);
         }
-        slots::readiness::report(status);
+        slots::readiness::report(status, self.has_new_slot_list(status));
         // A follower that was rewound becomes consistent only when it has replayed the WAL up to where this
         // server's ended during the rewind, even if that part was not on disk yet. On an idle leader nothing else
         // would flush it for a while.

@@ -1,5 +1,6 @@
 //! What the core must know of the local PostgreSQL server.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use biha_core::{Input, Lsn, Millis, NodeId, Position, ServerStatus};
@@ -33,7 +34,7 @@ impl Controller {
             written: read.written.max(Lsn(board::agent().restored.load(Ordering::SeqCst))),
             disk_sick: sick,
             disk_full: sick && board::disks().error.load(Ordering::SeqCst) == libc::ENOSPC,
-            lacks_slots: board::agent().lacks_slots.load(Ordering::Relaxed),
+            lacks_slots: board::agent().lacks_slots.load(Ordering::SeqCst),
             has_consumers: read.in_production && board::agent().has_consumers.load(Ordering::Relaxed),
             oldest_wal,
             sealed_at: board::hold().sealed_at(),
@@ -44,6 +45,18 @@ impl Controller {
             ..read
         };
         self.tell_server(server);
+    }
+
+    /// [`Self::observe_server`] before a shutdown, which also notices a logical slot that was created or dropped after the agent's last report.
+    pub(super) fn observe_stopping_server(&mut self) {
+        let told = board::leader_wal::own().into_iter().flat_map(|told| told.logical.slots);
+        let told: BTreeSet<String> = told.map(|slot| slot.name).collect();
+        self.observe_server();
+        let own =
+            || slots::persistent_logical().into_iter().filter(|own| !own.slot.lost).map(|own| own.slot.name);
+        if self.server.in_production && told != own().collect() {
+            self.tell_server(ServerStatus { lacks_slots: true, ..self.server });
+        }
     }
 
     /// Tells the core how far the verification of the last repair has come.

@@ -28,7 +28,7 @@ impl Controller {
         if goodbye == Goodbye::CleanStop {
             // The last heartbeat reports a position after which no commit is acknowledged.
             shut_gate();
-            self.observe_server();
+            self.observe_stopping_server();
             crate::files::pause_point::reach("goodbye");
         }
         let outputs = self.node.step(clock::boottime(), Input::Stop(goodbye));

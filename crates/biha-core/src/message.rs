@@ -195,7 +195,7 @@ impl NodeState {
 pub struct Handover {
     /// Counts how often a hand-over was begun or cancelled in this term.
     pub number: u32,
-    /// The node that shall lead next; `None` while there is no hand-over.
+    /// The node that shall lead next; `None` while there is no hand-over. A leader that is shut down may name itself.
     pub target: Option<NodeId>,
 }
 

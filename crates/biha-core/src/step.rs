@@ -104,7 +104,8 @@ pub struct ServerStatus {
     pub disk_sick: bool,
     /// The disk only lacks space, and does not hang.
     pub disk_full: bool,
-    /// In recovery: consumers of the leader's replication slots, such as a backup server, could not continue if this node led.
+    /// In recovery: consumers of the leader's replication slots, such as a backup server, could not continue if this node led. In
+    /// production: the followers may not know yet that a slot was created or dropped.
     pub lacks_slots: bool,
     /// In production: a replication slot of a consumer outside of the cluster is in use.
     pub has_consumers: bool,

@@ -35,7 +35,7 @@ pub struct Slots {
     losses: SlotLosses,
     running_copies: RunningCopies,
     /// On a leader: the names of the kept slots, and when one was last created or dropped.
-    names: Option<BTreeSet<String>>,
+    names: BTreeSet<String>,
     changed_at: Option<Instant>,
 }
 
@@ -57,8 +57,8 @@ impl Slots {
         }
         let (physical, logical) = physical.zip(self.logical.lead(status))?;
         let names = physical.iter().map(|slot| &slot.name).chain(logical.slots.iter().map(|slot| &slot.name));
-        let before = self.names.replace(names.cloned().collect());
-        if before.is_some() && before != self.names {
+        let before = std::mem::replace(&mut self.names, names.cloned().collect());
+        if before != self.names {
             self.changed_at = Some(Instant::now());
         }
         Some((physical, logical))

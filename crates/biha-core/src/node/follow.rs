@@ -249,7 +249,10 @@ impl Node {
         known.death = Some(LeaderDeath { at: now, clean });
         let chosen = known.heartbeat.handover.target;
         let cause = format!("node {} is gone: {why}", known.id);
-        let note = self.service_mode_note().unwrap_or_default();
+        let awaited = self.awaits_return_until().map(|until| {
+            format!("; the election waits {} s for its restart, because its replication slots have no ready copies", (until - now) / 1000)
+        });
+        let note = self.service_mode_note().or(awaited.as_deref()).unwrap_or_default();
         self.record_event(EventKind::LeaderLost, &(cause + note), Vec::new());
         if let Some(observed) = &mut self.observed {
             observed.note_end(clean);

@@ -346,9 +346,11 @@ impl Node {
 
     /// Before a clean shutdown, reports where the acknowledged commits end. The heartbeat asks for no promise.
     pub(super) fn send_last_heartbeats(&mut self) {
-        let own = self.position();
+        let (own, me) = (self.position(), self.hard.node);
+        let asks_to_wait = self.has_only_good_slots() && !self.is_sick();
         let Role::Leader(leader) = &mut self.role else { return };
         leader.gate_open_until = 0;
+        leader.handover.target = leader.handover.target.or(asks_to_wait.then_some(me));
         let handed_over = leader.ongoing_handover.and_then(|ongoing| ongoing.end.position());
         let end = own.map(|own| Position { lsn: handed_over.unwrap_or(own.lsn), ..own });
         // Nobody must wait for WAL on a disk that does not work.

@@ -148,7 +148,11 @@ mod tests {
             timeline: Some(4),
             unchecked: Some(UncheckedRecovery { first_segment: "0".repeat(24), wants_all_wal: true }),
             config: Some(config),
-            inherited: Inherited { parameters: vec!["work_mem".into()], dropped: vec!["biha.site".into()] },
+            inherited: Inherited {
+                parameters: vec!["work_mem".into()],
+                dropped: vec!["biha.site".into()],
+                listen_addresses: None,
+            },
         };
         mark.write(dir.path()).expect("written");
         assert_eq!(Mark::read(dir.path()).expect("read"), Some(mark));

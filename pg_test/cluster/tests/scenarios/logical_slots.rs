@@ -99,6 +99,29 @@ fn a_switchover_that_a_logical_slot_would_end_badly_is_refused() {
     });
 }
 
+/// The followers have no time to learn of either change, so they wait for the leader.
+#[test]
+fn a_restart_respects_slots_that_were_just_created_or_dropped() {
+    let dropped = expect("WARNING:  dropped logical replication slot", "a follower still had its copy");
+    let lines = [failover_lines(), vec![dropped]].concat();
+    run(test_name!(), Cluster::builder().setting("wal_level", "logical"), &lines, |cluster, _| {
+        let leader = cluster.settle()?;
+        leader.query("CREATE TABLE t (n int)")?;
+        leader.query("SELECT pg_create_logical_replication_slot('cdc', 'test_decoding')")?;
+        leader.query("INSERT INTO t VALUES (1)")?;
+        leader.restart(StopMode::Fast)?;
+        let leader = cluster.wait_healthy(LONG_ENOUGH)?;
+        ensure!(changes(leader)? == "1", "the consumer has missed the change");
+
+        wait_ready(cluster)?;
+        leader.query("SELECT pg_drop_replication_slot('cdc')")?;
+        leader.restart(StopMode::Fast)?;
+        let slots = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'cdc'";
+        ensure!(cluster.wait_healthy(LONG_ENOUGH)?.value(slots)? == "0", "the dropped slot is back");
+        Ok(())
+    });
+}
+
 #[test]
 fn a_switchover_respects_slots_that_were_just_created_or_dropped() {
     let builder = Cluster::builder().nodes(1).heartbeat(500, 10);

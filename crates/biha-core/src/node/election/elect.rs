@@ -205,8 +205,8 @@ impl Node {
         if self.now < candidacy.at {
             return;
         }
-        // A leader that shuts down cleanly is still sending the rest of its WAL.
-        if let Some(until) = self.draining_until() {
+        // A leader that shuts down cleanly is still sending the rest of its WAL, or is expected back.
+        if let Some(until) = self.draining_until().or(self.awaits_return_until()) {
             self.set_candidacy(Candidacy { at: until, ..candidacy });
             return;
         }

@@ -3,12 +3,15 @@
 //! A leader that is shut down reports the end of its WAL in a last heartbeat. Its followers keep receiving for as long as WAL arrives. Each
 //! voter tells a candidate what it knows of that end, and remembers it over a restart of its own. `wal_wait.rs` has what the
 //! candidate does with it.
+//!
+//! A leader whose replication slots would not survive on a follower names itself as its successor. The followers then give it time for a
+//! restart.
 
 use crate::command::CommandResult;
 use crate::event::EventKind;
 use crate::message::{Envelope, Heartbeat, Message, NodeState};
 use crate::step::Output;
-use crate::{KnownWal, LeaderFate, Millis, NodeId, Position, Term};
+use crate::{KnownWal, LeaderFate, Member, Millis, NodeId, Position, Term};
 
 use crate::node::{Node, Role, Wal, invalid};
 
@@ -17,6 +20,8 @@ use crate::node::{Node, Role, Wal, invalid};
 const STALL_TIMEOUTS: Millis = 5;
 /// An operator's acceptance of a loss is valid for so many ms. It must not apply to a later, unrelated fault.
 const ACCEPTANCE_VALIDITY: Millis = 60_000;
+/// The followers wait for so many ms for a leader that has named itself as its successor. It may also have been stopped for good.
+const RETURN_TIMEOUT: Millis = 15_000;
 
 /// What this node has observed of the last leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -30,6 +35,8 @@ pub(in crate::node) struct ObservedLeader {
     alive_until: Millis,
     /// The leader has announced a switchover, so it restarts automatically.
     returns: bool,
+    /// The leader has named itself as its successor.
+    is_awaited: bool,
     /// WAL has arrived since the leader began to shut down.
     has_sent: bool,
     /// At the last heartbeat this node received its WAL from another standby.
@@ -46,6 +53,7 @@ impl ObservedLeader {
             fenced_heartbeats: 0,
             alive_until: 0,
             returns: false,
+            is_awaited: false,
             has_sent: false,
             is_cascaded: false,
             sealed_at: None,
@@ -68,13 +76,14 @@ impl Node {
         }
         let known =
             KnownWal { leader, term, seq: heartbeat.seq, end: heartbeat.position, fate: LeaderFate::Failed };
-        let sealed_at = heartbeat.sealed_at;
+        let (sealed_at, is_awaited) = (heartbeat.sealed_at, heartbeat.handover.target == Some(leader));
         // A last heartbeat that arrives after the good-bye does not bring the leader back.
         let is_gone = self.known_leader.as_ref().is_some_and(|known| known.death.is_some());
         if let Some(seen) = before.filter(|_| is_gone && heartbeat.promise == 0) {
             self.observed = Some(ObservedLeader {
                 known: KnownWal { fate: seen.known.fate, ..known },
                 sealed_at,
+                is_awaited,
                 ..seen
             });
             return;
@@ -87,7 +96,8 @@ impl Node {
             known,
             fenced_heartbeats,
             alive_until: self.now + self.election_timeout(),
-            returns: heartbeat.handover.target.is_some(),
+            returns: heartbeat.handover.target.is_some() && !is_awaited,
+            is_awaited,
             has_sent: false,
             is_cascaded: self.is_cascaded(),
             sealed_at,
@@ -129,6 +139,21 @@ impl Node {
         let until = advanced_at.max(death.at) + timeouts * self.election_timeout();
         let from_leader = leader == known.id && term == self.hard.term;
         (from_leader && self.now < until && !self.accepts_loss()).then_some(until)
+    }
+
+    /// On a leader: whether a consumer of its replication slots could continue on none of the followers that may succeed it.
+    pub(in crate::node) fn has_only_good_slots(&self) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        let is_electable = |id| self.config.members.get(id).is_some_and(Member::is_electable);
+        let mut successors = leader.acks.iter().filter(|(id, _)| is_electable(*id)).peekable();
+        successors.peek().is_some() && (self.server.lacks_slots || successors.all(|(_, ack)| ack.lacks_slots))
+    }
+
+    /// Until when this node leaves the election to a stopped leader that has named itself as its successor.
+    pub(in crate::node) fn awaits_return_until(&self) -> Option<Millis> {
+        self.observed.filter(|seen| seen.is_awaited && seen.known.term == self.hard.term)?;
+        let until = self.known_leader.as_ref()?.death?.at + RETURN_TIMEOUT;
+        (self.now < until && !self.accepts_loss()).then_some(until)
     }
 
     /// This node is being shut down cleanly. Stores what its next incarnation must know before an election without the last leader.
