@@ -347,7 +347,7 @@ impl Node {
     /// Before a clean shutdown, reports where the acknowledged commits end. The heartbeat asks for no promise.
     pub(super) fn send_last_heartbeats(&mut self) {
         let (own, me) = (self.position(), self.hard.node);
-        let asks_to_wait = self.has_only_good_slots() && !self.is_sick();
+        let asks_to_wait = self.asks_to_be_awaited();
         let Role::Leader(leader) = &mut self.role else { return };
         leader.gate_open_until = 0;
         leader.handover.target = leader.handover.target.or(asks_to_wait.then_some(me));

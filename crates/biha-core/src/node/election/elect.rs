@@ -205,9 +205,14 @@ impl Node {
         if self.now < candidacy.at {
             return;
         }
-        // A leader that shuts down cleanly is still sending the rest of its WAL, or is expected back.
-        if let Some(until) = self.draining_until().or(self.awaits_return_until()) {
+        // A leader that shuts down cleanly is still sending the rest of its WAL.
+        if let Some(until) = self.draining_until() {
             self.set_candidacy(Candidacy { at: until, ..candidacy });
+            return;
+        }
+        if let Some(until) = self.awaits_return_until() {
+            let at = until + self.candidacy_delay();
+            self.set_candidacy(Candidacy { at, ..candidacy });
             return;
         }
         if self.leader_still_sends_wal(candidacy) {

@@ -11,7 +11,7 @@ use crate::command::CommandResult;
 use crate::event::EventKind;
 use crate::message::{Envelope, Heartbeat, Message, NodeState};
 use crate::step::Output;
-use crate::{KnownWal, LeaderFate, Member, Millis, NodeId, Position, Term};
+use crate::{KnownWal, LeaderFate, Member, Millis, NodeId, Position, Revision, Term};
 
 use crate::node::{Node, Role, Wal, invalid};
 
@@ -22,6 +22,8 @@ const STALL_TIMEOUTS: Millis = 5;
 const ACCEPTANCE_VALIDITY: Millis = 60_000;
 /// The followers wait for so many ms for a leader that has named itself as its successor. It may also have been stopped for good.
 const RETURN_TIMEOUT: Millis = 15_000;
+/// Members of an earlier revision would take that for a switchover, after which the leader is sure to return.
+const RETURN_REVISION: Revision = 7;
 
 /// What this node has observed of the last leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -141,9 +143,13 @@ impl Node {
         (from_leader && self.now < until && !self.accepts_loss()).then_some(until)
     }
 
-    /// On a leader: whether a consumer of its replication slots could continue on none of the followers that may succeed it.
-    pub(in crate::node) fn has_only_good_slots(&self) -> bool {
+    /// Whether this leader, which is shut down, names itself as its successor. It does if a consumer of its replication slots could continue
+    /// on none of the followers that may succeed it.
+    pub(in crate::node) fn asks_to_be_awaited(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
+        if self.is_sick() || leader.acks.keys().any(|id| self.revision_of(*id) < RETURN_REVISION) {
+            return false;
+        }
         let is_electable = |id| self.config.members.get(id).is_some_and(Member::is_electable);
         let mut successors = leader.acks.iter().filter(|(id, _)| is_electable(*id)).peekable();
         successors.peek().is_some() && (self.server.lacks_slots || successors.all(|(_, ack)| ack.lacks_slots))
@@ -153,7 +159,7 @@ impl Node {
     pub(in crate::node) fn awaits_return_until(&self) -> Option<Millis> {
         self.observed.filter(|seen| seen.is_awaited && seen.known.term == self.hard.term)?;
         let until = self.known_leader.as_ref()?.death?.at + RETURN_TIMEOUT;
-        (self.now < until && !self.accepts_loss()).then_some(until)
+        (self.now < until && !self.accepts_loss() && self.election_order.is_none()).then_some(until)
     }
 
     /// This node is being shut down cleanly. Stores what its next incarnation must know before an election without the last leader.

@@ -89,7 +89,7 @@ impl Node {
     }
 
     /// Does a disk or the probe of this node fail?
-    pub(in crate::node) fn is_sick(&self) -> bool {
+    pub(super) fn is_sick(&self) -> bool {
         self.server.disk_sick || self.probes.own_failure().is_some()
     }
 
