@@ -13,8 +13,8 @@ use crate::pg::{compat, exec};
 /// host, port, database, user, password file and the use of encryption. PostgreSQL itself reads PGPORT, PGDATESTYLE and
 /// PGCLIENTENCODING.
 ///
-/// The variables that make libpq stricter remain, such as PGSSLROOTCERT and PGREQUIREAUTH. Without them, postgres_fdw and subscriptions
-/// would silently accept any server. biha's strings override those that could affect the members.
+/// The variables that make libpq stricter remain, such as PGSSLROOTCERT and PGCHANNELBINDING. Without them, postgres_fdw and subscriptions
+/// would silently accept any server. biha's strings override those that could affect the members, except as [`variables`] says.
 const VARIABLES: [&str; 22] = [
     "PGHOSTADDR",
     "PGPASSWORD",

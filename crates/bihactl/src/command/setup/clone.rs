@@ -23,6 +23,7 @@ use crate::local_server::LocalServer;
 use crate::local_server::temporary::confinement::{self, Links};
 use crate::local_server::temporary::{PrivateServer, RecoveryEnd};
 use crate::node_files::NodeFiles;
+use crate::ops::setup::addresses;
 use crate::ops::setup::existing_node::ExistingNode;
 use crate::ops::setup::options::NodeOptions;
 use crate::ops::setup::receipt::Receipt;
@@ -94,6 +95,10 @@ pub fn run(args: &CloneCopy) -> Result<()> {
     let server = LocalServer::probe(&dir, node.config_file.as_deref(), node.bindir.as_deref())?;
     let dir = if node.dry_run { dir } else { shared::without_private_server(dir, &server)? };
     check(args, &dir, &server)?;
+    let inherited = Inherited::read(&dir)?;
+    if let Some(original) = &inherited.listen_addresses {
+        addresses::of_copy(node, original)?;
+    }
     former_doubt::warn(&dir.path);
     if node.dry_run {
         ui::result("would be done:");
@@ -110,7 +115,6 @@ pub fn run(args: &CloneCopy) -> Result<()> {
     links.refuse_shared(None)?;
     links.hard.iter().try_for_each(|link| links.replace_by_copy(link))?;
     Receipt::remove(&dir.path)?;
-    let inherited = Inherited::read(&dir)?;
     inherited.tell(node.successor(), &DETACHED.map(|(name, _)| name));
     pid_file::remove_from_copy(&dir.path)?;
     detach(&dir, &server, &args.username.clone().unwrap_or_else(os_user))?;

@@ -48,9 +48,18 @@ pub fn keep(
 /// A copy has the client rules of its original, so it listens on all addresses only if that server does. Any other addresses of the
 /// `original` are those of another machine.
 pub fn inherit(conf: &mut BihaConf, node: &NodeOptions, original: &str) -> Result<()> {
+    if let Some(addresses) = of_copy(node, original)? {
+        conf.set(SETTING, &addresses);
+        announce(&addresses);
+    }
+    Ok(())
+}
+
+/// The addresses that [`inherit`] sets, if it changes them. Refuses a copy that no other machine could reach.
+pub fn of_copy(node: &NodeOptions, original: &str) -> Result<Option<String>> {
     let is_wildcard = |name: &str| name == "*" || name.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
     if are_given(node) || own_address::items(original).any(is_wildcard) {
-        return Ok(());
+        return Ok(None);
     }
     let addresses = with_host("localhost", node);
     if is_unreachable(&addresses, node) {
@@ -60,9 +69,7 @@ pub fn inherit(conf: &mut BihaConf, node: &NodeOptions, original: &str) -> Resul
         );
         return Err(refused(text).hint("Name this node's addresses with --listen-addresses."));
     }
-    conf.set(SETTING, &addresses);
-    announce(&addresses);
-    Ok(())
+    Ok(Some(addresses))
 }
 
 /// A container's addresses are its own, and change when it is created again.

@@ -1,7 +1,7 @@
 //! Creates a node or a standalone server in a data directory, and removes biha from one.
 
 pub mod add;
-mod addresses;
+pub mod addresses;
 mod default_encryption;
 pub mod existing_node;
 mod former_config;

@@ -261,7 +261,7 @@ fn check_cluster(
 fn join(args: &AddOptions, local: LocalNode, magic: Magic, cluster: JoinedCluster) -> Result<()> {
     let (facts, leader_conf) = check_cluster(args, &local, &cluster)?;
     if args.backup.from_backup.is_some() {
-        return Ok(());
+        return addresses::of_copy(&args.node, &facts.listen_addresses).map(drop);
     }
     let LocalNode { dir, server, node, keeps_port, patroni } = local;
     let authority = Certificate { certificate: magic.ca_certificate, key: magic.ca_key };
