@@ -137,8 +137,10 @@ fn a_restored_node_listens_on_all_addresses_only_if_its_original_did() {
         assert!(fs::read_to_string(conf(name)).expect("read").contains(&setting(expected)), "{former}");
     }
     fs::write(conf("backup"), original).expect("written");
-    let bindir = lost.world.node("backup", &lost.ports)[9];
-    let refused = lost.world.bihactl(&["clone", "-D", "backup", "--host", "192.0.2.1", "--bindir", bindir]);
+    let (bindir, (port, control_port)) = (lost.world.node("backup", &lost.ports)[9], ports());
+    let clone = ["clone", "-D", "backup", "--host", "192.0.2.1", "--bindir", bindir];
+    let refused =
+        lost.world.bihactl(&[&clone[..], &["--port", &port, "--biha-port", &control_port]].concat());
     assert!(text(&refused).contains("is no network address of this machine"), "nobody could reach that node");
     assert!(lost.world.path("backup/backup_label").exists(), "the copy was changed");
 }

@@ -413,7 +413,7 @@ fn rewind_cut_short(name: &str, cut: Cut) {
     });
 }
 
-/// pg_rewind fails because WAL is missing that it needs.
+/// WAL is missing that the rewind needs.
 #[test]
 fn a_rewind_that_fails_becomes_a_copy() {
     let mut lines = lines();
@@ -422,7 +422,7 @@ fn a_rewind_that_fails_becomes_a_copy() {
         let (old, oracle) = diverge_without_wal(cluster)?;
         let mark = old.log_mark();
         old.start_unawaited()?;
-        old.wait_log(mark, "NODE_ERROR: the rewind failed: error: could not open file", LONG_ENOUGH)?;
+        old.wait_log(mark, "NODE_ERROR: the rewind failed: it is unknown what a rewind", LONG_ENOUGH)?;
         expect_healed(cluster, old)?;
         oracle.stop()?;
         ensure!(old.value("SELECT count(*) FROM common WHERE n < 0")? == "0", "it has its own rows");
