@@ -254,7 +254,7 @@ impl Agent {
         let needed = self.archive.needs(status);
         if let Some((slots, logical)) = self.slots.maintain(status, needed) {
             // The controller must not find a new list before it knows that the list is new.
-            slots::readiness::report(status, self.has_new_slot_list(status));
+            board::agent().has_new_slot_list.store(self.has_new_slot_list(status), Ordering::SeqCst);
             // The controller sends this to the followers beside the heartbeats.
             let archived = self.archive.lead();
             board::leader_wal::set_own(LeaderWal { archived, slots, logical, page: None });
@@ -304,7 +304,7 @@ impl Agent {
             self.wal_rate.measure();
             self.maintain_slots(status);
         }
-        slots::readiness::report(status, self.has_new_slot_list(status));
+        slots::readiness::report(status);
         // A follower that was rewound becomes consistent only when it has replayed the WAL up to where this
         // server's ended during the rewind, even if that part was not on disk yet. On an idle leader nothing else
         // would flush it for a while.

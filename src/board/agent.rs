@@ -38,8 +38,10 @@ pub struct AgentWords {
     pub wal_rate: AtomicU64,
     /// The newest timeline of which the archive has a history file, as far as this node has asked; 0 if it has none.
     pub archived_timeline: AtomicU32,
-    /// On a follower: the consumers of the leader's replication slots could not continue here. On a leader: a slot was just created or dropped.
+    /// On a follower: the consumers of the leader's replication slots could not continue here.
     pub lacks_slots: AtomicBool,
+    /// On a leader: such a slot was just created or dropped.
+    pub has_new_slot_list: AtomicBool,
     /// On a follower: one more than the oldest full transaction ID whose catalog rows the copies of logical slots need. It is 1 if they
     /// need none, and 0 if that is not known yet.
     pub needed_catalog_rows: AtomicU64,

@@ -34,7 +34,8 @@ impl Controller {
             written: read.written.max(Lsn(board::agent().restored.load(Ordering::SeqCst))),
             disk_sick: sick,
             disk_full: sick && board::disks().error.load(Ordering::SeqCst) == libc::ENOSPC,
-            lacks_slots: board::agent().lacks_slots.load(Ordering::SeqCst),
+            lacks_slots: board::agent().lacks_slots.load(Ordering::Relaxed),
+            has_new_slot_list: board::agent().has_new_slot_list.load(Ordering::SeqCst),
             has_consumers: read.in_production && board::agent().has_consumers.load(Ordering::Relaxed),
             oldest_wal,
             sealed_at: board::hold().sealed_at(),
@@ -55,7 +56,7 @@ impl Controller {
         let own =
             || slots::persistent_logical().into_iter().filter(|own| !own.slot.lost).map(|own| own.slot.name);
         if self.server.in_production && told != own().collect() {
-            self.tell_server(ServerStatus { lacks_slots: true, ..self.server });
+            self.tell_server(ServerStatus { has_new_slot_list: true, ..self.server });
         }
     }
 

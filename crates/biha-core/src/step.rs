@@ -104,9 +104,10 @@ pub struct ServerStatus {
     pub disk_sick: bool,
     /// The disk only lacks space, and does not hang.
     pub disk_full: bool,
-    /// In recovery: consumers of the leader's replication slots, such as a backup server, could not continue if this node led. In
-    /// production: the followers may not know yet that a slot was created or dropped.
+    /// In recovery: consumers of the leader's replication slots, such as a backup server, could not continue if this node led.
     pub lacks_slots: bool,
+    /// In production: the followers may not know yet that such a slot was created or dropped.
+    pub has_new_slot_list: bool,
     /// In production: a replication slot of a consumer outside of the cluster is in use.
     pub has_consumers: bool,
     /// This leader's WAL ends here for good. See [`Order::SealAndRestart`].

@@ -20,10 +20,10 @@ pub fn reset() {
 }
 
 /// Compares the copies with the leader's slots. Without a report from the current leader the last result stays in force: after the leader
-/// is lost, that result decides which node stands for election first. A leader reports whether it `has_new_list` of slots.
-pub fn report(status: &Status, has_new_list: bool) {
+/// is lost, that result decides which node stands for election first.
+pub fn report(status: &Status) {
     if !recovery::in_progress() {
-        set(has_new_list);
+        set(false);
         let mut all = slots::made_by_users().into_iter().chain(pg_slots::logical());
         board::agent().has_consumers.store(all.any(|slot| slot.user.is_some()), Ordering::Relaxed);
     } else if recovery::is_consistent() && slots::told(status).is_some() {

@@ -340,6 +340,7 @@ fn server(args: &mut Args) -> Parsed<Input> {
         disk_sick: args.flag("sick"),
         disk_full: false,
         lacks_slots: args.flag("lacks-slots"),
+        has_new_slot_list: false,
         has_consumers: args.flag("has-consumers"),
         sealed_at: None,
         decodes: false,

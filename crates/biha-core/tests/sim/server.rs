@@ -116,6 +116,7 @@ impl Server {
             disk_sick: false,
             disk_full: false,
             lacks_slots: self.lacks_slots,
+            has_new_slot_list: false,
             has_consumers: self.has_consumers,
             commits_await_replay: false,
             sealed_at: None,

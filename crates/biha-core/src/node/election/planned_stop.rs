@@ -152,7 +152,8 @@ impl Node {
         }
         let is_electable = |id| self.config.members.get(id).is_some_and(Member::is_electable);
         let mut successors = leader.acks.iter().filter(|(id, _)| is_electable(*id)).peekable();
-        successors.peek().is_some() && (self.server.lacks_slots || successors.all(|(_, ack)| ack.lacks_slots))
+        successors.peek().is_some()
+            && (self.server.has_new_slot_list || successors.all(|(_, ack)| ack.lacks_slots))
     }
 
     /// Until when this node leaves the election to a stopped leader that has named itself as its successor.
