@@ -11,8 +11,8 @@
 //! Each function can be repeated after an interruption. Base backups and pg_rewind skip names that begin with `pgsql_tmp`.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use biha_core::Position;
 use biha_pgdata::{paths, tablespaces};
@@ -82,7 +82,7 @@ impl UnloggedFiles<'_> {
             }
             let kept = database.join(KEPT);
             files::create_private_directory(&kept)?;
-            names.iter().try_for_each(|name| link(&database.join(name), &kept.join(name)))?;
+            names.iter().try_for_each(|name| files::link_or_copy(&database.join(name), &kept.join(name)))?;
             files::sync_directory(&kept)?;
             files::sync_directory(&database)?;
         }
@@ -98,7 +98,7 @@ impl UnloggedFiles<'_> {
                     files::move_over(&database.join(&init), &kept.join(&init))?;
                 }
                 files::remove_file(&database.join(name))?;
-                link(&kept.join(name), &database.join(name))?;
+                files::link_or_copy(&kept.join(name), &database.join(name))?;
             }
             files::sync_directory(kept)
         })
@@ -189,18 +189,10 @@ fn is_init_fork(name: &str) -> bool {
     name.strip_suffix(INIT_SUFFIX).is_some_and(|rest| !rest.is_empty() && number(rest) == rest)
 }
 
-fn link(file: &Path, new_name: &Path) -> io::Result<()> {
-    // Not every file system has hard links.
-    let copy = || fs::copy(file, new_name).and_then(|_| fs::File::open(new_name)?.sync_all());
-    let linked = fs::hard_link(file, new_name).or_else(|error| match error.kind() {
-        io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported => copy(),
-        _ => Err(error),
-    });
-    linked.map_err(|error| files::with_path(new_name, &error))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use biha_core::Lsn;
 
     use super::*;

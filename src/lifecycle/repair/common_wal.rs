@@ -4,7 +4,6 @@
 //! those that the source lacks. But a slot there keeps WAL only from the fork on. So this node keeps its own files from before the fork,
 //! and pg_rewind is shown only the newer ones of the source.
 
-use std::fs;
 use std::io;
 use std::path::Path;
 
@@ -13,7 +12,7 @@ use biha_core::Position;
 use crate::pg::control::ControlFile;
 use crate::pg::walreader::{Files, WalReader};
 use crate::pg::xlog;
-use crate::wal;
+use crate::{files, wal};
 
 /// Which WAL segments a rewind needs, and from whom. By default it copies all.
 #[derive(Default)]
@@ -60,11 +59,7 @@ impl CommonWal {
     pub fn keep(&self, work: &Path, data: &Path) -> io::Result<()> {
         self.own.iter().try_for_each(|name| {
             let [moved, usual] = [work, data].map(|directory| directory.join(wal::DIR).join(name));
-            // Not every file system has hard links.
-            fs::hard_link(&moved, &usual).or_else(|error| match error.kind() {
-                io::ErrorKind::AlreadyExists => Err(error),
-                _ => fs::copy(&moved, &usual).map(drop),
-            })
+            files::link_or_copy(&moved, &usual)
         })
     }
 }

@@ -152,6 +152,15 @@ pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
+/// Gives a file a second name, which must be free. Not every file system has hard links, so that may be a synced copy.
+pub fn link_or_copy(file: &Path, new_name: &Path) -> io::Result<()> {
+    let linked = fs::hard_link(file, new_name).or_else(|error| match error.kind() {
+        ErrorKind::AlreadyExists => Err(error),
+        _ => fs::copy(file, new_name).and_then(|_| File::open(new_name)?.sync_all()),
+    });
+    linked.map_err(|error| with_path(new_name, &error))
+}
+
 /// The same error, with the path that it is about.
 pub fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("\"{}\": {error}", path.display()))
