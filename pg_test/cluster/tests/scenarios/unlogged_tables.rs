@@ -1,7 +1,11 @@
 //! Unlogged tables and sequences survive a clean stop if the same node leads again, and are emptied otherwise, as in PostgreSQL.
 
-use anyhow::{Result, ensure};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+
+use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::scenario::run;
 
@@ -49,6 +53,28 @@ fn a_single_node_keeps_them_after_a_clean_stop_only() {
         }
         node.restart(StopMode::Immediate)?;
         expect_rows(cluster.wait_leader(LONG_ENOUGH)?, 0)
+    });
+}
+
+#[test]
+fn a_start_that_cannot_keep_them_is_refused() {
+    const REFUSAL: &str = "FATAL:  could not keep the content of unlogged tables";
+    let builder = Cluster::builder().nodes(1).setting("allow_in_place_tablespaces", "on");
+    let lines = [failover_lines(), vec![IN_PLACE, expect(REFUSAL, "the directory is read-only")]].concat();
+    run(test_name!(), builder, &lines, |cluster, _| {
+        let node = cluster.leader()?;
+        create(node)?;
+        let file = node.data.join(node.value("SELECT pg_relation_filepath('cache')")?);
+        let directory = file.parent().context("the table's directory")?;
+        node.stop(StopMode::Fast)?;
+        fs::set_permissions(directory, Permissions::from_mode(0o500))?;
+        let mark = node.log_mark();
+        ensure!(node.start().is_err(), "the server has started");
+        node.wait_log(mark, REFUSAL, LONG_ENOUGH)?;
+        node.wait_gone(LONG_ENOUGH)?;
+        fs::set_permissions(directory, Permissions::from_mode(0o700))?;
+        node.start()?;
+        expect_rows(cluster.wait_leader(LONG_ENOUGH)?, 1000)
     });
 }
 
