@@ -224,7 +224,7 @@ fn standbys_that_have_passed_their_dry_runs_are_converted() {
             "SELECT pg_create_physical_replication_slot('consumer_' || n) \
              FROM generate_series(1 + (SELECT count(*) FROM pg_replication_slots), 10) n",
         )?;
-        primary.query("CREATE TABLE first ()")?;
+        primary.query("CREATE TABLE first (); CREATE UNLOGGED TABLE scratch AS SELECT 7")?;
         primary.query("CREATE TABLE backlog AS SELECT repeat('x', 1000) FROM generate_series(1, 20000)")?;
         let nodes = [
             (primary, "init", "--convert"),
@@ -258,7 +258,9 @@ fn standbys_that_have_passed_their_dry_runs_are_converted() {
         }
         ensure!(said.contains("until its recovery_min_apply_delay has passed"), "{said}");
         cluster.node(3).set("recovery_min_apply_delay", "0")?;
-        cluster.wait_healthy(LONG_ENOUGH).map(drop)
+        let kept = cluster.wait_healthy(LONG_ENOUGH)?.value("TABLE scratch")?;
+        ensure!(kept == "7", "the conversion has changed an unlogged table");
+        Ok(())
     });
 }
 

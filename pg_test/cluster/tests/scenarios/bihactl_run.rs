@@ -24,6 +24,7 @@ use biha_cluster_tests::wait::{wait_for, wait_until};
 
 use crate::archive::Archive;
 use crate::common::{LONG_ENOUGH, expect_no_loss, failover_lines};
+use crate::default_level::wait_durability;
 use crate::in_place_upgrade::commands::{Commands, allow_earlier_release, expect_version};
 use crate::restore_in_place::{Mistake, RESTORED, expect_rows, restore_lines};
 use crate::under_lag;
@@ -129,6 +130,7 @@ fn nodes_look_after_themselves() {
         let begun = Instant::now();
         let leader = cluster.wait_healthy(LONG_ENOUGH)?;
         figures.time("made", begun.elapsed());
+        wait_durability(leader, "node continue node")?;
         let made = leader.value("SELECT string_agg(setting, ' ' ORDER BY setting) FROM made")?;
         ensure!(made == "5MB sql", "the scripts were not run once with the server's options: {made}");
         for node in cluster.nodes() {

@@ -14,6 +14,7 @@ use biha_cluster_tests::scenario::run;
 use biha_pgdata::paths;
 
 use crate::common::{LONG_ENOUGH, base_backup, failover_lines};
+use crate::default_level::wait_durability;
 
 #[test]
 fn a_copy_with_an_address_of_its_own_is_refused_and_can_be_cloned() {
@@ -86,6 +87,9 @@ fn a_copy_with_an_address_of_its_own_is_refused_and_can_be_cloned() {
         copy.id = 1;
         copy.start()?;
         copy.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
+        wait_durability(&copy, "node continue async")?;
+        let workers = "SHOW max_worker_processes";
+        ensure!(copy.value(workers)? == leader.value(workers)?, "biha's workers were added again");
         let said = both_streams(&clone(port)?);
         ensure!(said.contains("bihactl: unchanged"), "{said}");
         copy.wait_value("the parameters", "SHOW biha.parameters_version", "2", LONG_ENOUGH)?;

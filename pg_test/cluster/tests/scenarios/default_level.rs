@@ -3,11 +3,12 @@
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::http::{metric, with_http};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::process;
 use biha_cluster_tests::scenario::{judge, run};
-use biha_cluster_tests::wait::poll_servers;
+use biha_cluster_tests::wait::{poll_servers, wait_until};
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, expect_exit, expect_no_loss, failover_lines, fault_lines, wait_process};
@@ -15,7 +16,8 @@ use crate::sites::{give_up_north, place};
 
 const DURABILITY: &str = "SELECT concat_ws(' ', level, when_unavailable, in_force) FROM biha.durability()";
 
-fn wait_durability(node: &Node, wanted: &str) -> Result<()> {
+/// Waits for this level, mode and level in force.
+pub fn wait_durability(node: &Node, wanted: &str) -> Result<()> {
     node.wait_biha_value("the durability", DURABILITY, wanted, LONG_ENOUGH)
 }
 
@@ -110,6 +112,8 @@ fn a_new_leader_without_its_standby_names_the_cause_and_a_remedy() {
         })?;
         let remedy = ["settings", "set", "biha.sync_standbys_min=0"];
         ensure!(said.contains(&remedy.join(" ")), "{said}");
+        let refusal = format!("{:?}", new.query("CREATE TABLE t ()").err());
+        ensure!(refusal.contains("SELECT biha.set_sync_standbys_min(0)"), "the client's hint: {refusal}");
         expect_exit(cluster, new, &remedy, 0)?;
         wait_commit(new)
     });
@@ -155,7 +159,7 @@ fn a_session_with_remote_apply_does_not_wait_for_a_referee() {
 
 #[test]
 fn a_lowered_default_of_synchronous_commit_is_reported_on_every_node() {
-    run(test_name!(), Cluster::builder(), &fault_lines(), |cluster, _| {
+    run(test_name!(), with_http(), &fault_lines(), |cluster, _| {
         let promises =
             "SELECT bool_or(result LIKE '%nothing is lost%') FROM biha.resilience() WHERE lost_id = 1";
         for (value, durability, promise) in
@@ -164,6 +168,9 @@ fn a_lowered_default_of_synchronous_commit_is_reported_on_every_node() {
             cluster.node(1).set("synchronous_commit", value)?;
             for node in cluster.nodes() {
                 wait_durability(node, durability)?;
+                let in_force = durability.rsplit(' ').next().unwrap_or_default();
+                let info = format!("biha_durability_info{{level=\"node\",in_force=\"{in_force}\"}}");
+                wait_until("the metric", LONG_ENOUGH, || metric(node, &info))?;
                 ensure!(
                     node.biha_value(promises)? == promise,
                     "the forecast of node {} with {value}",

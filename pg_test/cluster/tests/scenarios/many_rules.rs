@@ -58,6 +58,13 @@ fn too_many_parameters_are_refused() {
                      FROM generate_series(1, 5001) n";
         let refusal = format!("{:?}", cluster.leader()?.biha(apply).err());
         ensure!(refusal.contains("too many cluster parameters"), "{refusal}");
+
+        let file = cluster.directory.join("parameters.conf");
+        fs::write(&file, (0..50_000).map(|n| format!("app.p{n} = 1\n")).collect::<Vec<_>>().concat())?;
+        give_to_server_user(&file)?;
+        let diff = ["settings", "diff", "-f", &file.display().to_string()];
+        let said = expect_exit(cluster, cluster.leader()?, &diff, 1)?;
+        ensure!(said.contains("too many cluster parameters: 50000"), "{said}");
         Ok(())
     });
 }

@@ -14,6 +14,7 @@ use biha_cluster_tests::wait::wait_until;
 
 use crate::archive::{Archive, base_backup};
 use crate::common::{LONG_ENOUGH, expect_exit, failover_lines, fault_lines, recover, shell};
+use crate::default_level::wait_durability;
 
 /// The backup is a follower's, and the leader has changed since.
 #[test]
@@ -59,6 +60,21 @@ fn a_lost_cluster_comes_back_with_every_row() {
             "the restore lowered the level"
         );
         cluster.wait_caught_up(LONG_ENOUGH)
+    });
+}
+
+#[test]
+fn a_restored_cluster_has_the_default_level() {
+    let archive = Archive::make().expect("the archive's directory");
+    run(test_name!(), archive.that_takes_all(Cluster::builder()), &failover_lines(), |cluster, _| {
+        let old = cluster.leader()?;
+        let backup = base_backup(cluster, old)?;
+        old.query("CREATE TABLE t ()")?;
+        archive.wait_for(&old.value("SELECT pg_walfile_name(pg_switch_wal())")?)?;
+        lose(cluster)?;
+        let node = cluster.next_node()?;
+        restore(cluster, &node, &backup, &archive)?;
+        wait_durability(cluster.adopt(node)?, "node continue async")
     });
 }
 
