@@ -112,6 +112,8 @@ fn a_new_leader_without_its_standby_names_the_cause_and_a_remedy() {
         })?;
         let remedy = ["settings", "set", "biha.sync_standbys_min=0"];
         ensure!(said.contains(&remedy.join(" ")), "{said}");
+        // The status names the cause already during the promotion.
+        new.wait_value("the promotion", "SELECT pg_is_in_recovery()", "f", LONG_ENOUGH)?;
         let refusal = format!("{:?}", new.query("CREATE TABLE t ()").err());
         ensure!(refusal.contains("SELECT biha.set_sync_standbys_min(0)"), "the client's hint: {refusal}");
         expect_exit(cluster, new, &remedy, 0)?;
