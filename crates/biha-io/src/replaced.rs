@@ -1,5 +1,6 @@
 //! The layout of the data that repairs have replaced. A server writes one *set* for each repair, and bihactl restores it.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -19,6 +20,8 @@ pub const OUTSIDE_PREFIX: &str = "biha.replaced-";
 pub const DIRECTORY: &str = paths::REPLACED;
 /// The [`Manifest`], in the set of a rewind.
 pub const MANIFEST: Record<Manifest> = Record::json("manifest.json", Class::Evidence);
+/// The location of each tablespace by its number, in the set of a re-clone. The set itself has the tablespace's files.
+pub const TABLESPACES: Record<BTreeMap<String, PathBuf>> = Record::json("tablespaces.json", Class::Evidence);
 /// The directory with the pages that biha itself has changed after pg_rewind, in the set of a rewind.
 pub const ORIGINAL_PAGES: &str = "original_pages";
 /// The file in [`DIRECTORY`] with the number of the last repair. A repair without a set leaves a gap in the numbers of the sets.

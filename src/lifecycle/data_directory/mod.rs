@@ -182,6 +182,7 @@ impl DataDirectory {
             replaced::create_directories(&set.join(name))?;
         }
         fs::copy(self.path.join(VERSION), set.join(VERSION))?;
+        wal_and_tablespaces::record_locations(&self.path, &set)?;
         fs::copy(self.control_file(), control_file_in(&set)).map(|_| Some(kind))
     }
 

@@ -5,6 +5,7 @@
 //! there. The files on which pg_rewind works have a link to it. So pg_rewind sees no lost+found, nor anything else that
 //! is not the database's.
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
@@ -163,6 +164,21 @@ pub fn move_back(data: &Path, work: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Records in a set where the tablespaces are, because the database that replaces this one may lack their links.
+pub fn record_locations(data: &Path, set: &Path) -> io::Result<()> {
+    let mut locations = BTreeMap::new();
+    for link in tablespaces(data)?.iter().filter(|link| link.is_symlink()) {
+        // JSON cannot hold a path that is not UTF-8. The operator then has to move that tablespace.
+        if let Some(location) = fs::canonicalize(link).ok().filter(|location| location.to_str().is_some()) {
+            locations.insert(link.file_name().unwrap_or_default().to_string_lossy().into_owned(), location);
+        }
+    }
+    if locations.is_empty() {
+        return Ok(());
+    }
+    biha_io::replaced::TABLESPACES.within(set).store(&locations)
 }
 
 /// Moves the WAL and the tablespaces into a set of replaced data. Can be repeated.

@@ -10,7 +10,6 @@ use crate::conf::{
     BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, Parameters, forget_setting, keep_setting, setting,
     without_biha,
 };
-use crate::datadir::DataDir;
 use crate::hint::{Placeholder, bihactl};
 use crate::{files, report, ui};
 
@@ -40,8 +39,8 @@ pub struct Inherited {
 
 impl Inherited {
     /// To be called before biha is removed from the copy.
-    pub fn read(dir: &DataDir) -> Result<Inherited> {
-        let text = |name| anyhow::Ok(files::read_text(&dir.file(name))?.unwrap_or_default());
+    pub fn read(directory: &Path) -> Result<Inherited> {
+        let text = |name| anyhow::Ok(files::read_text(&directory.join(name))?.unwrap_or_default());
         let parameters = text(CLUSTER_CONF_FILE)?;
         let parameters: Vec<String> = (parameters.lines().filter_map(setting).map(|(name, _)| name))
             .filter(|name| exclusion(name) != Some(Exclusion::Managed))

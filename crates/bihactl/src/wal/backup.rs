@@ -9,6 +9,7 @@ use biha_core::wal::{SegmentSize, backup_end, backup_history_file};
 use super::archive::Archive;
 use super::dump::{DumpEnd, WalDump};
 use super::plan::Contents;
+use super::records::Record;
 use super::times::{self, UtcTime};
 use crate::local_server::LocalServer;
 use crate::tools::{Show, run};
@@ -76,7 +77,8 @@ fn last_end_in_wal(
         .until(end.lsn)
         .of_resource_manager("Transaction");
     let mut newest = None;
-    let dump_end = dump.list(|line| newest = newest.take().max(times::time_of_record(line)))?;
+    let dump_end =
+        dump.list(|line| newest = newest.take().max(Record::parse(line).and_then(times::time_of_record)))?;
     // A later transaction may follow an invalid record.
     Ok(newest.filter(|_| matches!(dump_end, DumpEnd::Complete)))
 }

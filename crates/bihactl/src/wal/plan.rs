@@ -29,6 +29,10 @@ impl Branch {
         self.start.timeline
     }
 
+    pub fn history(&self) -> &[HistoryEntry] {
+        &self.history
+    }
+
     pub fn contains(&self, position: Position) -> bool {
         history::contains(&self.history, position)
     }

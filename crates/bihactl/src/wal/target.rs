@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use biha_core::Lsn;
 use serde::{Deserialize, Serialize};
 
+use super::target_time::{self, TimeSettings};
 use crate::conf::RECOVERY_TARGETS;
 use crate::local_server::LocalServer;
 use crate::outcome::{Advice, refused};
@@ -57,11 +58,21 @@ impl Point {
 }
 
 impl Target {
-    /// The settings of the recovery, each as `name=value`.
+    /// The settings of the recovery, each as `name=value`. They override a target in the configuration files.
     pub fn settings(&self) -> Vec<String> {
         let (name, value) = self.point.setting();
-        let exclusive = self.is_exclusive.then(|| "recovery_target_inclusive=off".to_owned());
-        [format!("{name}={value}")].into_iter().chain(exclusive).collect()
+        // PostgreSQL refuses to clear one target after another one is set.
+        let mut settings = RECOVERY_TARGETS.map(|name| format!("{name}=")).to_vec();
+        settings.push(format!("{name}={value}"));
+        settings.push(format!("recovery_target_inclusive={}", !self.is_exclusive));
+        settings
+    }
+
+    /// The same target, whose time has one meaning for every program. See [`target_time::resolve`].
+    pub fn resolved(&self, tools: &Tools, settings: Option<&TimeSettings>) -> Result<Target> {
+        let Point::Time(text) = &self.point else { return Ok(self.clone()) };
+        let time = target_time::resolve(tools, text, settings)?;
+        Ok(Target { point: Point::Time(time.to_string()), is_exclusive: self.is_exclusive })
     }
 
     /// Asks PostgreSQL itself whether it accepts the value, before hours are spent on the copy.

@@ -108,13 +108,18 @@ pub fn later_segments(history: &[HistoryEntry], end: Lsn, size: SegmentSize) -> 
     numbers.into_iter().filter_map(|number| history::file_of(history, number, size)).collect()
 }
 
-/// The history of the timeline on which this server writes.
-pub fn history_of_primary(client: &mut Client) -> Result<Vec<HistoryEntry>> {
+/// The timeline on which this server writes, and the text of its history file.
+pub fn history_file_of_primary(client: &mut Client) -> Result<(Timeline, String)> {
     let query = "SELECT name, coalesce(pg_read_binary_file('pg_wal/' || name || '.history', 0, 100000000, true), '') \
                  FROM left(pg_walfile_name(pg_current_wal_lsn()), 8) name";
     let row = client.query_one(query, &[])?;
-    history::parse(Timeline::from_str_radix(row.get(0), 16)?, &String::from_utf8_lossy(row.get(1)))
-        .context("the leader's timeline history is invalid")
+    Ok((Timeline::from_str_radix(row.get(0), 16)?, String::from_utf8_lossy(row.get(1)).into_owned()))
+}
+
+/// The history of the timeline on which this server writes.
+pub fn history_of_primary(client: &mut Client) -> Result<Vec<HistoryEntry>> {
+    let (timeline, text) = history_file_of_primary(client)?;
+    history::parse(timeline, &text).context("the leader's timeline history is invalid")
 }
 
 #[cfg(test)]

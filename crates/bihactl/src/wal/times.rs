@@ -1,24 +1,20 @@
-//! The times in archived WAL, and a recovery target's time in the same form.
+//! The times in archived WAL.
 
-use std::collections::VecDeque;
-use std::{fmt, fs};
+use std::fmt;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use biha_core::wal::SegmentSize;
 use biha_core::{Position, Timeline};
 
 use super::archive::Archive;
 use super::dump::WalDump;
-use crate::local_server::LocalServer;
-use crate::local_server::temporary::single_user;
-use crate::tools::{Show, Tools, run};
+use super::records::{ArchivedWal, Record, single_timeline};
+use crate::tools::Tools;
 
 /// The form of PostgreSQL's times, in which a zero stands for any digit.
 const PATTERN: &[u8] = b"0000-00-00 00:00:00.000000";
 /// The beginnings of the names of the records that end a transaction or begin a promoted server's timeline.
 const RECORDS: [&str; 3] = ["COMMIT", "ABORT", "END_OF_RECOVERY"];
-/// The settings that decide what the text of a time means.
-const TIME_SETTINGS: [&str; 3] = ["TimeZone", "DateStyle", "timezone_abbreviations"];
 
 /// A time in UTC. The text has a fixed form, so its order is that of the times.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,23 +43,6 @@ impl UtcTime {
             text.as_bytes().windows(PATTERN.len()).find(|window| window.iter().zip(PATTERN).all(fits));
         found.map(|bytes| UtcTime(String::from_utf8_lossy(bytes).into_owned()))
     }
-
-    /// The time that the recovery of `server` will read in this text. That server cannot run yet, so an empty database reads the text.
-    pub fn parse(server: &LocalServer, text: &str) -> Result<UtcTime> {
-        let directory = tempfile::tempdir()?;
-        let mut initdb = server.tools.command("initdb");
-        initdb.args(["--no-sync", "--no-locale", "--auth=reject", "--wal-segsize=1", "-U", "bihactl", "-D"]);
-        run(initdb.arg(directory.path()), Show::Failure)?;
-        let mut settings = vec![format!("bihactl.target={text}")];
-        for name in TIME_SETTINGS {
-            settings.push(format!("{name}={}", server.setting(name)?));
-        }
-        let query = "SELECT to_char(least(current_setting('bihactl.target')::timestamptz AT TIME ZONE 'UTC', '9999-01-01'), \
-                     'YYYY-MM-DD HH24:MI:SS.US')";
-        let problem = || format!("PostgreSQL could not read the time \"{text}\"");
-        let answer = single_user::execute(&server.tools, directory.path(), "postgres", &settings, query);
-        UtcTime::find(&answer.with_context(problem)?).with_context(problem)
-    }
 }
 
 /// The time of the first commit, rollback or promotion that the archive has from this position on, in the files of the position's timeline.
@@ -73,29 +52,13 @@ pub fn first_time(
     size: SegmentSize,
     from: Position,
 ) -> Result<Option<UtcTime>> {
-    let (directory, mut window) = (tempfile::tempdir()?, VecDeque::new());
-    let path = |segment| directory.path().join(size.file_name(from.timeline, segment));
-    let mut segment = size.containing(from.lsn);
-    while archive.fetch_to(&size.file_name(from.timeline, segment), &path(segment))? {
-        // A record can begin in the previous file.
-        window.push_back(segment);
-        let dump = WalDump::new(tools, directory.path(), size.start(window[0]).max(from.lsn))
-            .on_timeline(from.timeline)
-            .until(size.end(segment))
-            .of_resource_manager("Transaction")
-            .of_resource_manager("XLOG");
-        let mut first = None;
-        // An invalid record is normal at the end of a timeline's WAL.
-        dump.list(|line| first = first.take().or_else(|| time_of_record(line)))?;
-        if first.is_some() {
-            return Ok(first);
-        }
-        if window.len() > 1 {
-            window.pop_front().map_or(Ok(()), |oldest| fs::remove_file(path(oldest)))?;
-        }
-        segment += 1;
-    }
-    Ok(None)
+    let wal = ArchivedWal { tools, archive, size, history: &single_timeline(from.timeline) };
+    let mut first = None;
+    wal.scan(from.lsn, u64::MAX, &["Transaction", "XLOG"], |record| {
+        first = first.take().or_else(|| time_of_record(record));
+        first.is_some()
+    })?;
+    Ok(first)
 }
 
 /// The timeline that the first checkpoint or promotion from this position on names as the previous timeline.
@@ -124,9 +87,8 @@ pub fn previous_timeline(
     Ok(previous)
 }
 
-/// The time in a line of pg_waldump, if that record ends a transaction or a recovery.
-pub fn time_of_record(line: &str) -> Option<UtcTime> {
-    let (_, description) = line.split_once(", desc: ")?;
+/// The time of a record that ends a transaction or a recovery.
+pub fn time_of_record(Record { description, .. }: Record<'_>) -> Option<UtcTime> {
     UtcTime::find(description).filter(|_| RECORDS.iter().any(|name| description.starts_with(name)))
 }
 
@@ -151,9 +113,12 @@ mod tests {
             (format!("RESTORE_POINT {time}"), false),
             ("COMMIT 2026-12-23".to_owned(), false),
         ] {
-            let found = time_of_record(&format!(
-                "rmgr: XLOG len (rec/tot): 42/42, prev 0/3000028, desc: {description}"
-            ));
+            let found = time_of_record(Record {
+                start: biha_core::Lsn(0),
+                xid: 0,
+                manager: "",
+                description: &description,
+            });
             assert_eq!(found, has_time.then(|| UtcTime(time.to_owned())), "{description}");
         }
     }

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::{Cluster, Replication};
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::{Node, StopMode};
@@ -187,6 +187,7 @@ fn a_standby_of_the_archive_follows_a_switchover_and_becomes_a_cluster() {
         let far = cluster.next_node()?;
         let leader = cluster.settle()?;
         leader.query("CREATE TABLE t AS SELECT generate_series(1, 100) n")?;
+        leader.biha("SELECT biha.set_heartbeat_max_lost(17)")?;
         let standby = Node { data: back_up(cluster, leader, "standby")?, ..far.clone() };
         standby.append("postgresql.auto.conf", &format!("port = {}\n", far.address.port))?;
         let type_recipe = |cluster: &Cluster, recipe: Recipe| {
@@ -200,7 +201,7 @@ fn a_standby_of_the_archive_follows_a_switchover_and_becomes_a_cluster() {
                 );
             let result = output(&mut manual::shell(cluster, &far, &script))?;
             ensure!(result.status.success(), "{}", both_streams(&result));
-            Ok(())
+            Ok(both_streams(&result))
         };
         type_recipe(cluster, recipe("archive-standby"))?;
 
@@ -208,6 +209,11 @@ fn a_standby_of_the_archive_follows_a_switchover_and_becomes_a_cluster() {
         leader.query(INSERT)?;
         archive_all(&archive, leader)?;
         standby.wait_value("the rows of the next leader", ROWS, "200", LONG_ENOUGH)?;
+        let refusal =
+            type_recipe(cluster, recipe("archive-takeover")).err().context("two clusters accept writes")?;
+        ensure!(refusal.to_string().contains("the cluster is not lost"), "{refusal}");
+        std::fs::remove_dir_all(&far.data)?;
+        standby.start()?;
         standby.query("SELECT pg_wal_replay_pause()")?;
         leader.query(INSERT)?;
         archive_all(&archive, leader)?;
@@ -215,6 +221,8 @@ fn a_standby_of_the_archive_follows_a_switchover_and_becomes_a_cluster() {
             cluster.forget(id)?.stop(StopMode::Immediate)?;
         }
         type_recipe(cluster, recipe("archive-takeover"))?;
+        let timeout = far.value("SHOW biha.heartbeat_max_lost")?;
+        ensure!(timeout == "17", "the new cluster has not the lost cluster's settings: {timeout}");
         far.query(INSERT)?;
         ensure!(far.value(ROWS)? == "400", "the new cluster has {} rows", far.value(ROWS)?);
         cluster.adopt(far).map(drop)

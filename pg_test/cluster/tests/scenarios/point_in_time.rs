@@ -43,7 +43,12 @@ fn insert(leader: &Node, rows: u32) -> Result<String> {
 }
 
 /// Restores into a standalone server, and returns the number of its rows with the command's output.
-fn rows_restored(cluster: &Cluster, look: &Node, backup: &Path, target: &[&str]) -> Result<(String, String)> {
+pub fn rows_restored(
+    cluster: &Cluster,
+    look: &Node,
+    backup: &Path,
+    target: &[&str],
+) -> Result<(String, String)> {
     let said = recover(cluster, look, backup, &[&["restore", "-U", "postgres"], target].concat(), 0)?;
     let rows = query_locally(cluster, look, "SELECT count(*) FROM t");
     look.stop(StopMode::Immediate)?;
@@ -51,7 +56,7 @@ fn rows_restored(cluster: &Cluster, look: &Node, backup: &Path, target: &[&str])
     Ok((rows?, said))
 }
 
-fn expect_refusal(
+pub fn expect_refusal(
     cluster: &Cluster,
     look: &Node,
     backup: &Path,

@@ -95,7 +95,7 @@ pub fn run(args: &CloneCopy) -> Result<()> {
     let server = LocalServer::probe(&dir, node.config_file.as_deref(), node.bindir.as_deref())?;
     let dir = if node.dry_run { dir } else { shared::without_private_server(dir, &server)? };
     check(args, &dir, &server)?;
-    let inherited = Inherited::read(&dir)?;
+    let inherited = Inherited::read(&dir.path)?;
     if let Some(original) = &inherited.listen_addresses {
         addresses::of_copy(node, original)?;
     }

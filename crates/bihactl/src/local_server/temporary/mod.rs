@@ -27,9 +27,15 @@ use crate::{files, interrupt};
 const RULES_ROOT: &str = "root";
 const OWN_RULES: &str = "rules";
 
-/// Settings of a server that recovers without readers. Its log must say why it ends, in English. The copy may be a delayed replica's.
-const RECOVERY: [&str; 4] =
-    ["hot_standby=off", "lc_messages=C", "log_min_messages=warning", "recovery_min_apply_delay=0"];
+/// Settings of a server that recovers without readers. Its log must say why it ends, in English. The copy may be a delayed replica's,
+/// and replaced data has its tablespaces in pg_tblspc itself.
+const RECOVERY: [&str; 5] = [
+    "hot_standby=off",
+    "lc_messages=C",
+    "log_min_messages=warning",
+    "recovery_min_apply_delay=0",
+    "allow_in_place_tablespaces=on",
+];
 
 /// Why a server is started. Each setting has the form `name=value`.
 #[derive(Clone, Copy)]

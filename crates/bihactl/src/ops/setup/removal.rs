@@ -18,6 +18,12 @@ use crate::{files, interrupt, ui};
 /// Where the files of a server that left biha are kept.
 pub const KEPT_DIRECTORY: &str = paths::REMOVED_NODE;
 
+/// The directory into which the last removal has moved biha's files, which have the same names there.
+pub fn kept_files(dir: &DataDir) -> Option<PathBuf> {
+    let later = (1..).map(|number| dir.file(&format!("{KEPT_DIRECTORY}.{number}")));
+    std::iter::once(dir.file(KEPT_DIRECTORY)).chain(later).take_while(|path| path.exists()).last()
+}
+
 /// A server that biha is taken out of.
 pub struct Leaving {
     pub dir: DataDir,

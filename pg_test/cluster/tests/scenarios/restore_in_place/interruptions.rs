@@ -240,3 +240,33 @@ fn the_copy_is_not_installed_unless_the_last_wal_is_archived() {
         expect_rows(cluster, RESTORED).map(drop)
     });
 }
+
+/// The command still waits for the followers when the cluster gives up the installed copy.
+#[test]
+fn a_restore_that_the_cluster_has_given_up_is_no_success() {
+    let archive = Archive::make().expect("the archive's directory");
+    run(test_name!(), archiving(&archive, Cluster::builder()), &restore_lines(), |cluster, _| {
+        let mistake = Mistake::make(cluster)?;
+        let leader = cluster.settle()?;
+        let followers = cluster.others(leader.id);
+        let (staged, point) = (PausePoint::arm(leader, "restore_staged")?, PausePoint::arm(leader, "restore_installed")?);
+        let command = mistake.start(cluster, leader)?;
+        let bihactl = staged.reached()?;
+        // A paused follower is not repaired, and so keeps the discarded history.
+        followers.iter().try_for_each(|node| node.query("SELECT pg_wal_replay_pause()").map(drop))?;
+        process::signal(bihactl, Signal::CONT)?;
+        point.reached()?;
+        leader.kill_all()?;
+        followers.iter().try_for_each(|node| node.query("SELECT pg_wal_replay_resume()").map(drop))?;
+        wait_until("the operator's choice", LONG_ENOUGH, || {
+            followers[0].biha("SELECT biha.accept_loss('the host has burned')").ok();
+            cluster.leader_among(&followers)
+        })?;
+        leader.start()?;
+        expect_rows(cluster, DISCARDED)?;
+        process::signal(bihactl, Signal::CONT)?;
+        let said = expect_status(cluster, command, 2)?;
+        ensure!(said.contains("the restore has not taken effect"), "{said}");
+        Ok(())
+    });
+}

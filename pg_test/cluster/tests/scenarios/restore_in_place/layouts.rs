@@ -1,10 +1,12 @@
 //! A restore in place works with tablespaces, referees, sites and delayed replicas, and fills no disk.
 
 use std::fs;
+use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
@@ -244,6 +246,47 @@ fn writes_pause_for_at_most_five_seconds_whatever_the_size() {
             expect_rows(cluster, RESTORED)?.query("DELETE FROM t WHERE n = 2; TRUNCATE oracle")?;
             mistake = Mistake::after_backup(leader, mistake.from_backup)?;
         }
+        Ok(())
+    });
+}
+
+/// The restore removes the tablespace's link, and its replaced data has the tablespace in pg_tblspc itself.
+#[test]
+fn the_printed_undo_brings_a_later_tablespace_and_needs_no_further_option() {
+    let archive = Archive::make().expect("the archive's directory");
+    let builder = archiving(&archive, Cluster::builder().nodes(1).setting("wal_level", "logical"));
+    let mut expected = restore_lines();
+    expected.push(expect("WARNING:  *subscri", "the subscription is not connected"));
+    run(test_name!(), builder, &expected, |cluster, _| {
+        let leader = cluster.settle()?;
+        let [earlier, later] = ["earlier", "later"].map(|name| cluster.directory.join(name));
+        let create = |name: &str, location: &Path| {
+            make_directory(location)?;
+            leader.query(&format!("CREATE TABLESPACE {name} LOCATION '{}'", location.display()))?;
+            leader.query(&format!("CREATE TABLE in_{name} TABLESPACE {name} AS SELECT 1 AS n"))
+        };
+        leader.query("CREATE TABLE t AS SELECT 1 AS n")?;
+        let backup = back_up(cluster, leader, "backup")?;
+        create("earlier", &earlier)?;
+        leader.query(
+            "CREATE SUBSCRIPTION s CONNECTION '' PUBLICATION p WITH (connect = false, slot_name = NONE)",
+        )?;
+        let mistake = Mistake::after_backup(leader, format!("cp -a {}/. %d", backup.display()))?;
+        create("later", &later)?;
+        leader.query("SELECT pg_create_logical_replication_slot('consumer', 'pgoutput')")?;
+
+        let said = mistake.restore(
+            cluster,
+            leader,
+            &["--yes", "--accept=slot:consumer", "--accept=subscription:s"],
+            0,
+        )?;
+        expect_rows(cluster, RESTORED)?;
+        undo_as_printed(cluster, leader, &said)?;
+        expect_rows(cluster, DISCARDED)?.query("TABLE in_earlier UNION ALL TABLE in_later")?;
+        let locations = "SELECT string_agg(pg_tablespace_location(oid), ' ' ORDER BY spcname) FROM pg_tablespace WHERE spcname !~ '^pg_'";
+        let found = leader.value(locations)?;
+        ensure!(found == format!("{} {}", earlier.display(), later.display()), "{found}");
         Ok(())
     });
 }

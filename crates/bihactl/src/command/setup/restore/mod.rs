@@ -32,7 +32,7 @@ use crate::{datadir, hint, report, ui};
 ///
 /// A standalone server is not a member of the cluster, archives nothing, and accepts only local connections. When you are done,
 /// stop it and delete its directory. With --in-place, the restored database replaces that of the running cluster.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 #[command(mut_arg("from_backup", |arg| arg.required_unless_present("from_replaced")))]
 pub struct Restore {
     /// Data directory of the new server, which must be missing, empty, or an unfinished restore that may be deleted. With --in-place: the
@@ -58,7 +58,7 @@ pub struct Restore {
     /// Take the whole cluster back to the target, and discard all later changes. Run this on the leader's host.
     #[arg(long, conflicts_with_all = ["from_replaced", "verify", "port", "log"], help_heading = "In-place options")]
     pub in_place: bool,
-    /// With --in-place: accept the loss of this object, as slot:NAME or subscription:NAME. This option can be repeated.
+    /// With --in-place: accept the loss of this object, as slot:NAME, subscription:NAME, database:NAME or tablespace:NAME. This option can be repeated.
     #[arg(long, value_name = "KIND:NAME", requires = "in_place", help_heading = "In-place options")]
     pub accept: Vec<String>,
     /// With --in-place: check the cluster and show the planned steps, but restore nothing.

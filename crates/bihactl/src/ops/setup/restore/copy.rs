@@ -15,8 +15,8 @@ use crate::checks::Findings;
 use crate::datadir::{Content, DataDir};
 use crate::directory_state::DirectoryState;
 use crate::hint::{self};
-use crate::local_server::debian;
 use crate::local_server::temporary::confinement::{ChangeTime, Links};
+use crate::local_server::{LocalServer, debian};
 use crate::ops::setup::receipt::Receipt;
 use crate::ops::setup::shared;
 use crate::outcome::{Advice, refused};
@@ -26,6 +26,7 @@ use crate::tools::{self, Show, Tools};
 use crate::undo::Undo;
 use crate::wal::archive::private_directory;
 use crate::wal::target::Target;
+use crate::wal::target_time::TimeSettings;
 use crate::{files, pid_file, report, ui};
 
 impl Restoration<'_> {
@@ -55,7 +56,7 @@ impl Restoration<'_> {
                 refused(format!("a server runs in \"{path}\"")).hint("Stop it, or name another directory.")
             );
         }
-        if self.is_same_restore(&mark) {
+        if self.is_same_restore(&mark, &server) {
             return Ok(Some(*mark));
         }
         // An unfinished copy of another restore is replaced, but a recovered server may already be in use.
@@ -68,12 +69,19 @@ impl Restoration<'_> {
         Ok(None)
     }
 
-    fn is_same_restore(&self, mark: &Mark) -> bool {
+    fn is_same_restore(&self, mark: &Mark, copy: &LocalServer) -> bool {
         let is_same_timeline = match (mark.timeline, self.recovery.target_timeline) {
             (Some(begun), Some(wanted)) => begun == wanted,
             _ => true,
         };
-        mark.command == self.command().expose() && mark.target == self.recovery.target() && is_same_timeline
+        // The mark has the moment that a time has meant for the earlier run. "today" may mean another one now.
+        let resolve =
+            |target: Target| target.resolved(&copy.tools, TimeSettings::of_copy(copy).ok()?.as_ref()).ok();
+        let is_same_target = || {
+            let given = self.recovery.target();
+            mark.target == given || mark.target.is_some() && mark.target == given.and_then(resolve)
+        };
+        mark.command == self.command().expose() && is_same_timeline && is_same_target()
     }
 
     pub(super) fn check_options(&self, tools: &Tools) -> Result<()> {
@@ -98,10 +106,14 @@ impl Restoration<'_> {
         }
         let (dir, server) = self.probe()?;
         self.check_options(&server.tools)?;
-        let target = self.recovery.target();
+        let mut target = self.recovery.target();
+        // Otherwise the time is resolved later, when the backup's settings are known.
+        if self.command().expose().contains("%t") {
+            target = target.map(|target| target.resolved(&server.tools, None)).transpose()?;
+        }
         let mut undo = Undo::default();
         clear_directory(&dir, &path, &mut undo)?;
-        self.fill(&path, undo)?;
+        self.fill(&path, target.as_ref(), undo)?;
         Receipt::remove(&path)?;
         let mark = Mark { command: self.command().expose().to_owned(), target, ..Mark::default() };
         mark.write(&path)?;
@@ -109,7 +121,7 @@ impl Restoration<'_> {
     }
 
     /// Runs the backup's command, and makes the result a directory that PostgreSQL accepts. `undo` runs after a failure.
-    fn fill(&self, path: &Path, mut undo: Undo) -> Result<()> {
+    fn fill(&self, path: &Path, target: Option<&Target>, mut undo: Undo) -> Result<()> {
         let was_missing = !path.exists();
         let filled = path.to_owned();
         // Links may lead to the tablespaces of another server, so what they lead to is left alone.
@@ -117,7 +129,7 @@ impl Restoration<'_> {
         DirBuilder::new().recursive(true).mode(0o700).create(path)?;
         let began = ChangeTime::now(path)?;
         ui::say(&format!("restoring the backup into \"{}\"", path.display()));
-        run_backup_command(&self.command(), path, self.recovery.target().as_ref())?;
+        run_backup_command(&self.command(), path, target)?;
         let dir = DataDir::probe(path)?;
         if !matches!(dir.content, Content::Cluster(_)) {
             bail!(

@@ -8,10 +8,9 @@ use biha_core::Member;
 use biha_pgdata::Procedure;
 
 use super::server_files::{make_config_files, make_temporary_config_files, write_settings};
-use super::{Purpose, Restoration};
+use super::{Purpose, Restoration, host};
 use crate::datadir::DataDir;
 use crate::hint::{Placeholder, bihactl};
-use crate::interrupt;
 use crate::local_server::LocalServer;
 use crate::local_server::temporary::confinement::{self};
 use crate::node_files::NodeFiles;
@@ -22,6 +21,7 @@ use crate::sql::NoAnswer;
 use crate::steps::inherited::Inherited;
 use crate::steps::restore_mark::Mark;
 use crate::undo::Undo;
+use crate::{files, interrupt};
 
 /// How long a member of the lost cluster has to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -38,23 +38,32 @@ impl Restoration<'_> {
             }
         }
         confinement::require_own_directory(&server)?;
-        if dir.biha {
-            former_doubt::warn(&dir.path);
-            let node_files = NodeFiles::read(&dir.path);
+        // A standby that follows the cluster without biha still describes that cluster.
+        let former =
+            if dir.biha { Some(dir.path.clone()) } else { removal::kept_files(&dir).filter(|_| dir.standby) };
+        if let Some(former) = former {
+            former_doubt::warn(&former);
+            let node_files = NodeFiles::read(&former);
             if self.purpose == (Purpose::Cluster { force: false }) {
                 refuse_running_cluster(node_files.as_ref())?;
             }
             if let Some(node_files) = node_files {
                 mark.config = Some(node_files.config);
             }
-            mark.inherited = Inherited::read(&dir)?;
+            mark.inherited = Inherited::read(&former)?;
             // The next step deletes the files from which these values were read.
             mark.write(&dir.path)?;
+        }
+        if dir.biha {
             let hba_file = self.hba_file_to_edit(&dir, &server)?;
             self.keep_certificate(&dir, &server)?;
             removal::out_of_copy(Procedure::Restore, &dir, &server, hba_file)?;
         }
-        allow_prepared_transactions(&dir, &server)?;
+        // A copy of a server's files has its slots, which are of no use here, and with which it may not start.
+        if matches!(self.purpose, Purpose::Rehearsal | Purpose::InPlace { .. }) {
+            files::empty(&dir.file("pg_replslot"), false)?;
+        }
+        host::adapt(&dir, &server, self.purpose)?;
         Ok((dir, server))
     }
 
@@ -118,14 +127,4 @@ fn answers(node_files: &NodeFiles, member: &Member) -> bool {
         Ok(_) => true,
         Err(error) => !NoAnswer::refusals(&error).is_empty(),
     }
-}
-
-/// Replay needs the original server's `max_prepared_transactions`, which may have come from the command line or from a file outside of the backup.
-fn allow_prepared_transactions(dir: &DataDir, server: &LocalServer) -> Result<()> {
-    const NAME: &str = "max_prepared_transactions";
-    let needed: u32 = server.control_data()?.value("max_prepared_xacts setting")?;
-    if needed > 0 && server.setting(NAME)?.parse::<u32>()? < needed {
-        write_settings(dir, &[(NAME, needed.to_string())])?;
-    }
-    Ok(())
 }

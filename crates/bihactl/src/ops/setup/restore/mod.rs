@@ -7,7 +7,7 @@
 //!    would write through links into the backup or into another server. Such links become copies, but a future member keeps its
 //!    symbolic links, and asks about linked directories.
 //! 2. **Remove biha** (`former_member.rs`). The copy has the identity of a member, and must never act as that member. Its configuration
-//!    of the cluster is read first, so that a new cluster can inherit the settings.
+//!    of the cluster is read first, so that a new cluster can inherit the settings. `host.rs` then adapts the copy to this host.
 //! 3. **Plan** (`planning.rs`). The backup must end before the target, and lie in the history that leads there.
 //! 4. **Replay** (`replay.rs`). A server to which only bihactl can connect replays the archive up to the target, or to the end, and is
 //!    promoted. A future standby is not promoted.
@@ -21,6 +21,8 @@
 
 mod copy;
 mod former_member;
+pub mod half_dropped;
+mod host;
 mod planning;
 mod position;
 mod replay;

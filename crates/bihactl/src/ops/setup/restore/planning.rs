@@ -1,6 +1,6 @@
 //! The third stage of a restore: collects the facts for the [plan], and explains a refusal.
 
-use anyhow::{Error, Result};
+use anyhow::{Context, Error, Result};
 use biha_core::wal::{RecoveryStart, history};
 use biha_core::{Position, Timeline, history_file_name};
 
@@ -12,27 +12,32 @@ use crate::steps::restore_mark::Mark;
 use crate::wal::archive::Archive;
 use crate::wal::backup;
 use crate::wal::plan::{self, Backup, Branch, Goal, Plan, Refusal};
+use crate::wal::records::{ArchivedWal, single_timeline};
+use crate::wal::stop::{self, Boundary};
 use crate::wal::target::{self, Point, Target};
+use crate::wal::target_time::TimeSettings;
 use crate::wal::timeline::HistoryFiles;
 use crate::wal::times::{self, UtcTime};
 use crate::{files, ui};
 
 impl Restoration<'_> {
-    /// Chooses the timeline, or refuses a backup that does not lead to the target.
+    /// Chooses the timeline and the target that PostgreSQL gets, or refuses a backup that does not lead to the operator's target.
     pub(super) fn plan(
         &self,
         server: &LocalServer,
         start: &RecoveryStart,
         archive: &mut Archive,
         mark: &mut Mark,
-    ) -> Result<Plan> {
+    ) -> Result<(Plan, Option<Target>)> {
+        let resolve =
+            |target: &Target| target.resolved(&server.tools, TimeSettings::of_copy(server)?.as_ref());
+        mark.target = mark.target.as_ref().map(resolve).transpose()?;
         let target = match &mark.target {
             Some(target) => Some(target.clone()),
-            None => target::configured(server)?,
+            None => target::configured(server)?.as_ref().map(resolve).transpose()?,
         };
-        let goal = goal(server, target.as_ref())?;
+        let goal = goal(target.as_ref())?;
         if let Goal::Time { time, .. } = &goal {
-            // A time without a zone depends on the backup's settings.
             ui::say(&format!("the target is {time}"));
         }
         let end = backup::end(server, archive, Position { timeline: start.timeline, lsn: start.checkpoint })?;
@@ -68,7 +73,20 @@ impl Restoration<'_> {
         }
         confine_to(plan.timeline, &branches, server, archive)?;
         self.reserve_timelines(server, plan.timeline, &histories)?;
-        Ok(plan)
+
+        let boundary = match goal {
+            Goal::Time { time, is_exclusive } => Boundary::Time { time, is_exclusive },
+            Goal::Xid(xid) if target.as_ref().is_some_and(|target| target.is_exclusive) => {
+                Boundary::Transaction(xid)
+            }
+            Goal::End | Goal::Lsn(_) | Goal::Xid(_) | Goal::Name => return Ok((plan, target)),
+        };
+        let own = single_timeline(end.timeline);
+        let history =
+            branches.iter().find(|branch| branch.number() == plan.timeline).map_or(&own[..], Branch::history);
+        let wal = ArchivedWal { tools: &server.tools, archive, size, history };
+        let earlier = stop::find(&wal, end.lsn, &boundary)?;
+        Ok((plan, earlier.map(|lsn| Target { point: Point::Lsn(lsn), is_exclusive: true }).or(target)))
     }
 
     /// The newest timeline that descends from a backup. A future standby learns from the leader whether that is the cluster's history.
@@ -172,10 +190,13 @@ fn search(server: &LocalServer, own: Timeline, archive: &mut Archive) -> Result<
     Ok(histories)
 }
 
-fn goal(server: &LocalServer, target: Option<&Target>) -> Result<Goal<UtcTime>> {
+fn goal(target: Option<&Target>) -> Result<Goal<UtcTime>> {
     let Some(Target { point, is_exclusive }) = target else { return Ok(Goal::End) };
     Ok(match point {
-        Point::Time(text) => Goal::Time { time: UtcTime::parse(server, text)?, is_exclusive: *is_exclusive },
+        Point::Time(text) => Goal::Time {
+            time: UtcTime::find(text).context("the time is not resolved")?,
+            is_exclusive: *is_exclusive,
+        },
         Point::Lsn(lsn) => Goal::Lsn(*lsn),
         // PostgreSQL ignores the epoch too.
         Point::Xid(xid) => Goal::Xid(u32::try_from(xid & u64::from(u32::MAX))?),

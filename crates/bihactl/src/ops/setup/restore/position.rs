@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
-use biha_core::wal::{SegmentSize, history};
+use biha_core::wal::{LONG_PAGE_HEADER, SegmentSize, history};
 use biha_core::{HistoryEntry, Lsn, Position, Timeline, history_file_name};
 
 use super::Restoration;
@@ -12,6 +12,8 @@ use crate::datadir::DataDir;
 use crate::local_server::temporary::PrivateServer;
 use crate::sql::{server_error, superuser_session};
 use crate::wal::archive::Archive;
+use crate::wal::records::ArchivedWal;
+use crate::wal::target::{Point, Target};
 use crate::wal::timeline::later_segments;
 use crate::{files, report, ui};
 
@@ -36,18 +38,21 @@ impl Restoration<'_> {
         &self,
         dir: &DataDir,
         private: &PrivateServer,
+        target: Option<&Target>,
         unknown_time: &str,
     ) -> Result<RecoveredPosition> {
         let login = private.login(&self.user)?;
         let mut session = superuser_session(&login).with_context(|| {
             format!("could not log in as \"{}\": name a superuser with --username", login.user)
         })?;
+        let target_time =
+            target.filter(|target| matches!(target.point, Point::Time(_))).map(|target| target.point.text());
         let row = session.query_one(
             "SELECT date_trunc('milliseconds', last)::text, extract(epoch FROM $1::text::timestamptz - last)::float8, \
                     left(pg_walfile_name(pg_current_wal_insert_lsn()), 8), \
                     (SELECT setting::bigint FROM pg_settings WHERE name = 'wal_segment_size'), last \
              FROM pg_last_xact_replay_timestamp() last",
-            &[&self.recovery.target_time],
+            &[&target_time],
         );
         let row = row.map_err(|e| server_error(&e))?;
         let last: Option<String> = row.get(0);
@@ -106,6 +111,17 @@ pub(super) fn find_gap(
     Ok(found.map(|name| {
         format!("WAL is missing in the archive: recovery has ended at {at}, but there is {name}, too")
     }))
+}
+
+/// Whether the archive has a valid record at `end`. The recovery would have replayed it, so it has arrived later.
+pub(super) fn has_grown(wal: &ArchivedWal<'_>, end: Lsn) -> Result<bool> {
+    let mut first = None;
+    wal.scan(end, u64::MAX, &[], |record| {
+        first.get_or_insert(record.start);
+        true
+    })?;
+    // A page header may precede the record.
+    Ok(first.is_some_and(|start| start.0 <= end.0 + LONG_PAGE_HEADER))
 }
 
 pub fn duration(seconds: f64) -> String {

@@ -6,9 +6,9 @@ use biha_core::wal::RecoveryStart;
 use biha_core::{Diagnostic, Lsn, Timeline};
 use biha_io::database_copies::DatabaseCopies;
 
-use super::position::{RecoveredPosition, find_gap, read_history};
+use super::position::{RecoveredPosition, find_gap, has_grown, read_history};
 use super::server_files::{remove_settings, set_signal, write_settings};
-use super::{Purpose, Restoration};
+use super::{Purpose, Restoration, half_dropped, host};
 use crate::conf::RECOVERY_TARGETS;
 use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
@@ -19,6 +19,7 @@ use crate::sql::{Login, LossyText, parameters, superuser_session};
 use crate::steps::restore_mark::{Mark, UncheckedRecovery};
 use crate::wal::archive::Archive;
 use crate::wal::last_record;
+use crate::wal::records::ArchivedWal;
 use crate::wal::target::{self, Target};
 use crate::{files, hint, ui};
 
@@ -34,18 +35,17 @@ impl Restoration<'_> {
     ) -> Result<RecoveredPosition> {
         let start = recovery_start(dir, server)?;
         let mut archive = self.open_archive(dir, server, &start.segment)?;
-        let plan = self.plan(server, &start, &mut archive, mark)?;
+        let (plan, mut target) = self.plan(server, &start, &mut archive, mark)?;
         let timeline = plan.timeline;
         set_signal(dir, "recovery.signal")?;
         mark.begun = true;
         mark.timeline = Some(timeline);
 
         // Without a target on the command line, the backup's command may have configured a target.
-        let mut target = mark.target.clone();
-        if target.is_some() {
+        if mark.target.is_some() {
             remove_settings(dir, &RECOVERY_TARGETS)?;
         }
-        let noun = target.as_ref().map_or("target", |target| target.point.noun());
+        let noun = mark.target.as_ref().map_or("target", |target| target.point.noun());
         let mut wants_all_wal = target.is_none() && !target::is_configured(server)?;
         ui::say(&format!("recovering the server on timeline {timeline}"));
         let private = loop {
@@ -55,6 +55,9 @@ impl Restoration<'_> {
                 RecoveryEnd::Promoted(private) => break private,
                 RecoveryEnd::Exited(log) => log,
             };
+            if host::raise_limits(dir, server)? {
+                continue;
+            }
             let missed = explain_missed_target(&log, noun)?;
             if let Some(restored) = plan.undated_restore {
                 mark.discard_copy(&dir.path)?;
@@ -71,7 +74,7 @@ impl Restoration<'_> {
             wants_all_wal = true;
         };
         let reached = self.inspect_and_stop(private, dir, server, mark, "the end of the backup")?;
-        search_for_gap(reached, dir, mark, &archive)
+        self.search_for_gap(reached, server, dir, mark, &archive)
     }
 
     fn target_not_reached(&self) -> Diagnostic {
@@ -104,13 +107,13 @@ impl Restoration<'_> {
             server,
             self.timeout,
             self.new_tablespaces(),
-            &self.purpose.wal_settings(),
+            &self.replay_settings(server)?,
         )? {
             RecoveryEnd::Promoted(private) => private,
             RecoveryEnd::Exited(log) => bail!("the server did not start; its log says:\n{log}"),
         };
         let reached = self.inspect_and_stop(private, dir, server, mark, "the end of the earlier recovery")?;
-        search_for_gap(reached, dir, mark, &archive)
+        self.search_for_gap(reached, server, dir, mark, &archive)
     }
 
     /// Runs a private server until it is promoted or fails.
@@ -126,11 +129,17 @@ impl Restoration<'_> {
         if let Some(target) = target {
             settings.extend(target.settings());
         }
-        settings.extend(self.purpose.wal_settings());
+        settings.extend(self.replay_settings(server)?);
         settings.push(archive.setting()?);
         let end = PrivateServer::recover(server, self.timeout, self.new_tablespaces(), &settings)?;
         archive.continue_after_recovery()?;
         Ok(end)
+    }
+
+    fn replay_settings(&self, server: &LocalServer) -> Result<Vec<String>> {
+        let mut settings = self.purpose.wal_settings();
+        settings.push(host::ample_origins(server)?);
+        Ok(settings)
     }
 
     /// Reads what only the running server can tell. The server is stopped even if that fails.
@@ -142,10 +151,11 @@ impl Restoration<'_> {
         mark: &mut Mark,
         unknown_time: &str,
     ) -> Result<RecoveredPosition> {
-        let inspected = self.report_position(dir, &private, unknown_time).and_then(|reached| {
-            self.inspect_databases(&private, server, mark)?;
-            Ok(reached)
-        });
+        let inspected =
+            self.report_position(dir, &private, mark.target.as_ref(), unknown_time).and_then(|reached| {
+                self.inspect_databases(&private, dir, server, mark)?;
+                Ok(reached)
+            });
         let stopped = private.stop();
         let reached = inspected?;
         stopped?;
@@ -155,10 +165,24 @@ impl Restoration<'_> {
     fn inspect_databases(
         &self,
         private: &PrivateServer,
+        dir: &DataDir,
         server: &LocalServer,
         mark: &mut Mark,
     ) -> Result<()> {
         let login = private.login(&self.user)?;
+        let mut session = superuser_session(&login)?;
+        host::allow_origins(dir, server, &mut session)?;
+        // A restore in place compares the copy with the cluster instead.
+        if !matches!(self.purpose, Purpose::InPlace { .. })
+            && mark.unchecked.as_ref().is_some_and(|run| !run.wants_all_wal)
+        {
+            for object in half_dropped::list(&mut session)? {
+                self.confirm_risk(
+                    &object.describe(),
+                    Diagnostic::new("the restore is unfinished").hint(half_dropped::HINT),
+                )?;
+            }
+        }
         match self.purpose {
             // A standalone server needs the cluster parameters of the restored time in its files, whereas a node applies the table itself.
             // The backup of a server without biha has no such table.
@@ -187,12 +211,16 @@ impl Restoration<'_> {
         // With an unreachable target PostgreSQL exits at the end of the WAL without a promotion, so the server can still follow the leader.
         let mut settings =
             vec![format!("recovery_target_timeline={timeline}"), format!("recovery_target_time={NEVER}")];
+        settings.extend(self.replay_settings(&server)?);
         settings.push(archive.setting()?);
-        let log = match PrivateServer::recover(&server, self.timeout, self.new_tablespaces(), &settings)? {
-            RecoveryEnd::Exited(log) => log,
-            RecoveryEnd::Promoted(private) => {
-                private.stop()?;
-                bail!("the server has ended its recovery at a target time that cannot be reached");
+        let log = loop {
+            match PrivateServer::recover(&server, self.timeout, self.new_tablespaces(), &settings)? {
+                RecoveryEnd::Exited(_) if host::raise_limits(&dir, &server)? => {}
+                RecoveryEnd::Exited(log) => break log,
+                RecoveryEnd::Promoted(private) => {
+                    private.stop()?;
+                    bail!("the server has ended its recovery at a target time that cannot be reached");
+                }
             }
         };
         if let Some(damage) = DatabaseCopies::load(&dir.path)?.damage() {
@@ -207,6 +235,36 @@ impl Restoration<'_> {
         set_signal(&dir, "standby.signal")?;
         self.remove_backup_tools_wal(&dir, &server)?;
         Ok(reached.parse()?)
+    }
+
+    /// Notes in `reached` whether the archive has WAL beyond that position, unless the recovery has stopped at its target.
+    fn search_for_gap(
+        &self,
+        mut reached: RecoveredPosition,
+        server: &LocalServer,
+        dir: &DataDir,
+        mark: &Mark,
+        archive: &Archive,
+    ) -> Result<RecoveredPosition> {
+        let (Some(UncheckedRecovery { wants_all_wal: true, .. }), Some(timeline)) =
+            (&mark.unchecked, mark.timeline)
+        else {
+            return Ok(reached);
+        };
+        // PostgreSQL has kept the history file of the timeline that it was to follow.
+        let wanted = read_history(dir, timeline)?;
+        let (end, size) = (reached.fork.lsn, reached.segment_size);
+        reached.read_up_to = last_record::end_in_archive(&wanted, end, size, |name| archive.read(name))?;
+        reached.missing = find_gap(&reached, &wanted, archive)?;
+        let wal = ArchivedWal { tools: &server.tools, archive, size, history: &wanted };
+        if reached.missing.is_some() && has_grown(&wal, end)? {
+            // That is normal beside a running cluster, whose data the copy does not replace.
+            let replaces_cluster =
+                matches!(self.purpose, Purpose::Cluster { force: false } | Purpose::InPlace { .. });
+            reached.missing = replaces_cluster
+                .then(|| format!("the archive has received more WAL since the recovery ended at {end}"));
+        }
+        Ok(reached)
     }
 
     fn new_tablespaces(&self) -> NewTablespaces {
@@ -227,7 +285,11 @@ impl Restoration<'_> {
         if let Some(command) = given {
             write_settings(dir, &[("restore_command", command.expose().to_owned())])?;
         }
-        let command = server.setting("restore_command")?;
+        let mut command = server.setting("restore_command")?;
+        if let Some(own) = host::with_own_directory(&command) {
+            write_settings(dir, &[("restore_command", own.clone())])?;
+            command = own;
+        }
         let archive = Archive::new(&command, &dir.path, first_segment)?.with_timeout(self.timeout);
         // If the leader changed within that segment, the next timeline repeats it, and the promotion has archived it as partial.
         let first_segments = [first_segment.to_owned(), format!("{}.partial", first_segment)];
@@ -267,26 +329,6 @@ fn hint_about_unarchived_wal() -> String {
         "If the cluster still runs, its last WAL is not archived yet. Run this as a superuser on the leader, and repeat the command \
          when that WAL file is archived: {statements}"
     )
-}
-
-/// Notes in `reached` whether the archive has WAL beyond that position, unless the recovery has stopped at its target.
-fn search_for_gap(
-    mut reached: RecoveredPosition,
-    dir: &DataDir,
-    mark: &Mark,
-    archive: &Archive,
-) -> Result<RecoveredPosition> {
-    if let (Some(UncheckedRecovery { wants_all_wal: true, .. }), Some(timeline)) =
-        (&mark.unchecked, mark.timeline)
-    {
-        // PostgreSQL has kept the history file of the timeline that it was to follow.
-        let wanted = read_history(dir, timeline)?;
-        let read = |name: &str| archive.read(name);
-        reached.read_up_to =
-            last_record::end_in_archive(&wanted, reached.fork.lsn, reached.segment_size, read)?;
-        reached.missing = find_gap(&reached, &wanted, archive)?;
-    }
-    Ok(reached)
 }
 
 /// Where recovery begins, by the copy's own files.

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use biha_core::InPlaceRestore;
 use biha_core::wal::history;
-use biha_core::{InPlaceRestore, history_file_name};
 use biha_pgdata::paths;
 
 use super::preflight::Leader;
@@ -17,6 +17,7 @@ use crate::sql::archiver::archive_all_wal;
 use crate::sql::{
     ClusterView, Login, NodeView, ask_members, is_loss, read_view, server_error, superuser_session,
 };
+use crate::wal::timeline::history_file_of_primary;
 use crate::{datadir, files, interrupt, report, steps, ui};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -69,13 +70,14 @@ pub fn await_result(work: &Work, restore: InPlaceRestore, timeout: Duration) -> 
     loop {
         // A finished restore leaves the configuration too, but only in a later term. So the term must be read after the configuration.
         let lacks_order = work.node_files().is_ok_and(|files| files.config.settings.restore != Some(restore));
-        if let Some((view, _)) = own_view(work) {
-            if view.term > i64::from(restore.discarded) {
-                return read_result(work, restore);
-            }
-            pause_point(&work.pgdata, "restore_awaited");
-            if lacks_order {
-                return Ok(Installation::Failed("the leader has not received the order".to_owned()));
+        if let Some((view, login)) = own_view(work) {
+            if view.term <= i64::from(restore.discarded) {
+                pause_point(&work.pgdata, "restore_awaited");
+                if lacks_order {
+                    return Ok(Installation::Failed("the leader has not received the order".to_owned()));
+                }
+            } else if let Some(result) = ask_leader(work, &view, &login, restore)? {
+                return Ok(result);
             }
         }
         if datadir::running(&work.pgdata)?.is_some() {
@@ -96,17 +98,39 @@ pub fn await_result(work: &Work, restore: InPlaceRestore, timeout: Duration) -> 
     }
 }
 
-fn read_result(work: &Work, restore: InPlaceRestore) -> Result<Installation> {
-    let history = files::read_text(&work.pgdata.join("pg_wal").join(history_file_name(restore.restored)))?;
-    if history.is_some_and(|text| history::last_restored(restore.restored, &text) == Some(restore.restored)) {
-        return Ok(Installation::Done);
+/// The result by the history of the present leader; `None` while no leader answers. The local files may have an installed copy that the
+/// cluster has given up.
+fn ask_leader(
+    work: &Work,
+    view: &ClusterView,
+    login: &Login,
+    restore: InPlaceRestore,
+) -> Result<Option<Installation>> {
+    let Some(leader) = view.leader() else { return Ok(None) };
+    let history = login.at(&leader.host, leader.port).connect_within(QUERY_TIMEOUT).and_then(|mut client| {
+        client.set_timeout(QUERY_TIMEOUT)?;
+        history_file_of_primary(&mut client)
+    });
+    let Ok((timeline, text)) = history else { return Ok(None) };
+    if timeline <= restore.discarded {
+        return Ok(None);
     }
-    let reason = files::read_text(&work.pgdata.join(paths::RESTORE_FAILURE))?;
-    Ok(Installation::Failed(reason.unwrap_or_else(|| "the leader's shutdown was not clean".to_owned())))
+    // After a failed installation, an election can use the number of the copy's timeline.
+    let entries = history::parse(timeline, &text).unwrap_or_default();
+    let has_timeline = entries.iter().any(|entry| entry.timeline == restore.restored);
+    if has_timeline && history::last_restored(timeline, &text) >= Some(restore.restored) {
+        return Ok(Some(Installation::Done));
+    }
+    let reason = match files::read_text(&work.pgdata.join(paths::RESTORE_FAILURE))? {
+        Some(reason) => reason,
+        None if work.copy().exists() => "the leader's shutdown was not clean".to_owned(),
+        None => format!("node {} was elected without the restored history", leader.id),
+    };
+    Ok(Some(Installation::Failed(reason)))
 }
 
 /// Reports the followers' repairs until the leader has ended the restore. `timeout` limits the time without progress.
-pub fn await_followers(work: &Work, restore: InPlaceRestore, timeout: Duration) -> Result<()> {
+pub fn await_followers(work: &Work, restore: InPlaceRestore, timeout: Duration) -> Result<Installation> {
     let (mut progress_at, mut last_progress, mut last_states) =
         (Instant::now(), String::new(), String::new());
     let mut is_writable = false;
@@ -117,8 +141,8 @@ pub fn await_followers(work: &Work, restore: InPlaceRestore, timeout: Duration) 
                 is_writable = true;
                 ui::say("the cluster accepts writes again");
             }
-            if has_ended {
-                return Ok(());
+            if has_ended && let Some(result) = ask_leader(work, &view, &login, restore)? {
+                return Ok(result);
             }
             ask_members(&mut view, &login, &[]);
             let states = describe_followers(&view, &login);

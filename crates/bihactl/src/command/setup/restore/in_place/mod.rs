@@ -29,12 +29,15 @@ use self::preflight::Leader;
 use self::space::SpaceGuard;
 use self::work::{Journal, Work};
 use super::Restore;
+use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::local_server::temporary::{self, PrivateServer, confinement};
+use crate::ops::setup::options::Recovery;
 use crate::ops::setup::restore::{Purpose, Restoration};
-use crate::outcome::{Advice, refused};
+use crate::outcome::{Advice, failed, refused};
 use crate::pause_point::pause_point;
 use crate::sql::archiver::archive_all_wal;
+use crate::wal::target_time::TimeSettings;
 use crate::{hint, interrupt, prompt, report, ui};
 
 /// The copy's timeline exceeds the term by this number, so that the copy outlasts some elections.
@@ -47,7 +50,11 @@ pub fn run(args: &Restore) -> Result<()> {
     }
     let work = Work::lock(&args.pgdata)?;
     let timeout = Duration::from_secs(args.timeout.max(1));
-    let earlier = work.read_journal()?.filter(|journal| journal.is_for(&args.recovery));
+    let typed = &args.recovery;
+    let args = &Restore { recovery: with_resolved_time(args, &work)?, ..args.clone() };
+    // The journal of an earlier release has the time as it was typed.
+    let earlier =
+        work.read_journal()?.filter(|journal| journal.is_for(&args.recovery) || journal.is_for(typed));
     if let Some(journal) = earlier {
         if journal.is_finished {
             return refuse_repetition(args, &work);
@@ -109,6 +116,18 @@ pub fn run(args: &Restore) -> Result<()> {
             ))
         }
     }
+}
+
+/// The cluster's own settings decide what the time means.
+fn with_resolved_time(args: &Restore, work: &Work) -> Result<Recovery> {
+    let mut recovery = args.recovery.clone();
+    if let Some(target) = recovery.target().filter(|_| recovery.target_time.is_some()) {
+        let server = LocalServer::probe(&DataDir::probe(&work.pgdata)?, None, args.bindir.as_deref())?;
+        target.check(&server.tools)?;
+        let settings = TimeSettings::of_member(&server)?;
+        recovery.target_time = Some(target.resolved(&server.tools, Some(&settings))?.point.text());
+    }
+    Ok(recovery)
 }
 
 /// A second restore to the same target would discard what was written since the first restore.
@@ -219,9 +238,12 @@ fn finish(
     report::set("discarded_timeline", restore.discarded);
     report::set("restored_timeline", restore.restored);
     pause_point(&work.pgdata, "restore_installed");
-    undo::describe(&work.pgdata, args.bindir.as_deref(), restore.discarded);
+    undo::describe(args, &work.pgdata, restore.discarded);
     ui::result("take a full base backup now, because the later backups belong to the discarded history");
-    installation::await_followers(work, restore, timeout)?;
+    if let Installation::Failed(why) = installation::await_followers(work, restore, timeout)? {
+        return Err(failed(format!("the restore has not taken effect: {why}"))
+            .hint("The cluster continues with its former data. Repeat the command on the leader's host."));
+    }
     journal.is_finished = true;
     work.write_journal(&journal)?;
     ui::result("every member has the restored history");

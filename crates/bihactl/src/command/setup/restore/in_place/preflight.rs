@@ -203,7 +203,13 @@ pub fn check_subscriptions(findings: &mut Findings, session: &mut Client, accept
     Ok(())
 }
 
-fn require_accepted(findings: &mut Findings, accepted: &[String], name: &str, text: String, advice: &str) {
+pub fn require_accepted(
+    findings: &mut Findings,
+    accepted: &[String],
+    name: &str,
+    text: String,
+    advice: &str,
+) {
     if !accepted.iter().any(|known| known == name) {
         findings.error(text, format!("{advice} To restore anyway, add: --accept {}", quoted(name)));
     }

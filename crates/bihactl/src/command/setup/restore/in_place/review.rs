@@ -6,9 +6,10 @@ use anyhow::{Context, Result};
 use biha_core::wal::history;
 use biha_core::{Lsn, Position};
 
-use super::preflight::{Leader, check_subscriptions};
+use super::preflight::{Leader, check_subscriptions, require_accepted};
 use crate::checks::Findings;
 use crate::local_server::LocalServer;
+use crate::ops::setup::restore::half_dropped;
 use crate::render::bytes;
 use crate::sql::{Client, Login, LossyText, NodeView, superuser_session};
 use crate::wal::timeline::history_of_primary;
@@ -21,11 +22,18 @@ SELECT min(right(name, 16)), current_setting('biha.autorewind')::bool, current_s
        current_setting('data_checksums')::bool
 FROM pg_ls_dir('pg_wal', true, false) name WHERE name ~ '^[0-9A-F]{24}$'";
 
-/// Fails if the copy has a subscription that is not accepted. `login` reaches the copy.
+/// Fails if the copy lacks something whose loss is not accepted, or if the cluster could not start with it. `login` reaches the copy.
 pub fn describe(login: &Login, copy: &LocalServer, leader: &mut Leader, accepted: &[String]) -> Result<()> {
     let mut restored = superuser_session(login)?;
     let mut findings = Findings::default();
     check_subscriptions(&mut findings, &mut restored, accepted)?;
+    let already_dropped = half_dropped::list(&mut leader.session)?;
+    for object in half_dropped::list(&mut restored)?.iter().filter(|object| !already_dropped.contains(object))
+    {
+        let name = format!("{}:{}", object.kind, object.name);
+        require_accepted(&mut findings, accepted, &name, object.describe(), half_dropped::HINT);
+    }
+    check_prepared_transactions(&mut findings, &mut restored, leader)?;
     findings.report()?;
 
     let end: Lsn =
@@ -77,6 +85,23 @@ pub fn describe(login: &Login, copy: &LocalServer, leader: &mut Leader, accepted
     for (directory, port) in &login.hosts {
         let psql = hint::client("psql", directory, *port).option("-U", &login.user).database("postgres");
         ui::result(&format!("to query the copy: {psql}"));
+    }
+    Ok(())
+}
+
+/// PostgreSQL does not start with more prepared transactions than its limit.
+fn check_prepared_transactions(
+    findings: &mut Findings,
+    restored: &mut Client,
+    leader: &Leader,
+) -> Result<()> {
+    let count: i64 = restored.query_one("SELECT count(*) FROM pg_prepared_xacts", &[])?.get(0);
+    let limit: i64 = leader.server.setting("max_prepared_transactions")?.parse()?;
+    if count > limit {
+        findings.error(
+            format!("{count} transactions were prepared at the target, but max_prepared_transactions is {limit} now"),
+            "Raise that setting on all nodes, restart them, and repeat the command.",
+        );
     }
     Ok(())
 }

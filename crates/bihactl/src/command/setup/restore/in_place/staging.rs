@@ -11,6 +11,7 @@ use anyhow::{Context, Result};
 use biha_core::wal::{history, timeline_of_file};
 use biha_core::{InPlaceRestore, history_file_name};
 use biha_io::files::entries;
+use biha_io::replaced;
 use biha_pgdata::{paths, tablespaces};
 
 use crate::local_server::LocalServer;
@@ -22,16 +23,21 @@ const WAL: &str = "pg_wal";
 pub fn move_tablespaces(copy: &LocalServer, leader: &LocalServer) -> Result<()> {
     let work = fs::canonicalize(leader.pgdata.join(paths::RESTORE_WORK))?;
     let own_version = format!("PG_{}_", copy.tools.version);
-    for link in tablespaces::list(&copy.pgdata)?.into_iter().filter(|link| link.is_symlink()) {
-        let present = leader.pgdata.join(tablespaces::DIR).join(link.file_name().unwrap_or_default());
+    let former_locations = replaced::TABLESPACES.within(&copy.pgdata).read()?.unwrap_or_default();
+    for link in tablespaces::list(&copy.pgdata)? {
+        let number = link.file_name().unwrap_or_default();
+        let present = leader.pgdata.join(tablespaces::DIR).join(number);
         let restored = fs::canonicalize(&link)?;
-        if present.is_symlink() {
+        let former = number.to_str().and_then(|number| former_locations.get(number));
+        let location =
+            if present.is_symlink() { Some(&present) } else { former.filter(|location| location.is_dir()) };
+        if let Some(location) = location {
             ui::say(&format!(
                 "moving the copy's tablespace to \"{}\"",
-                fs::canonicalize(&present)?.display()
+                fs::canonicalize(location)?.display()
             ));
-            move_behind_link(&link, &present, |name| name.starts_with(&own_version))?;
-        } else if restored.starts_with(&work) {
+            move_behind_link(&link, location, |name| name.starts_with(&own_version))?;
+        } else if restored.starts_with(&work) && (link.is_symlink() || former.is_some()) {
             return Err(refused("the copy has a tablespace that the cluster has dropped since").hint(format!(
                 "Move \"{}\" to that tablespace's location, which every node needs, make the link \"{}\" point there, and repeat the command.",
                 restored.display(),
@@ -47,8 +53,6 @@ pub fn make_ready(copy: &LocalServer, leader: &LocalServer, restore: InPlaceRest
     let wal = copy.pgdata.join(WAL);
     provide_histories(&wal, &leader.pgdata.join(WAL), restore)?;
     mark_for_archiver(&wal, restore)?;
-    // A copy of a server's files can have slots, whose positions are not those of the consumers.
-    files::empty(&copy.pgdata.join("pg_replslot"), false)?;
     move_behind_link(&wal, &leader.pgdata.join(WAL), |_| true)?;
     let places = [copy.pgdata.clone(), wal].into_iter().chain(tablespaces::list(&copy.pgdata)?);
     for place in places {

@@ -6,14 +6,19 @@ use anyhow::{Result, anyhow};
 use biha_core::Timeline;
 use biha_io::replaced::{Kind, Set};
 
+use super::Restore;
 use crate::datadir::DataDir;
 use crate::hint::{self, Placeholder, bihactl};
 use crate::local_server::LocalServer;
 use crate::ui;
 
 /// A backup server that streams its WAL deletes the end of that history at its reset, so the leader's own former files are preferred.
-pub fn describe(pgdata: &Path, bindir: Option<&Path>, discarded: Timeline) {
-    let command = bihactl("restore --in-place").on(pgdata);
+pub fn describe(args: &Restore, pgdata: &Path, discarded: Timeline) {
+    let bindir = args.bindir.as_deref();
+    let mut command = bihactl("restore --in-place").on(pgdata).optional("--username", args.username.as_ref());
+    for object in &args.accept {
+        command = command.option("--accept", object);
+    }
     let former = former_database(pgdata, bindir, discarded).inspect_err(|error| {
         ui::warn(&format!("the undo cannot use the leader's replaced data: {error:#}"), "");
     });

@@ -126,6 +126,12 @@ impl Work {
     fn directories(&self) -> Vec<PathBuf> {
         let places = [self.pgdata.join("pg_wal")].into_iter().chain(tablespaces::readable(&self.pgdata));
         let mut all = Vec::from_iter(places.map(|place| place.join(paths::RESTORE_WORK_NAME)));
+        // An undo also uses the location of a tablespace that the cluster no longer has.
+        for target in tablespaces::readable(&self.copy()).flat_map(std::fs::read_link) {
+            if target.ends_with(paths::RESTORE_WORK_NAME) && !all.contains(&target) {
+                all.push(target);
+            }
+        }
         all.insert(0, self.pgdata.join(paths::RESTORE_WORK));
         all.retain(|directory| directory.exists());
         all
