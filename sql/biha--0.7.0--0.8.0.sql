@@ -1,1 +1,7 @@
--- Version 0.8.0 has the same SQL objects as 0.7.0.
+CREATE FUNCTION "check_restore_command"() RETURNS TEXT
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'check_restore_command_wrapper';
+
+REVOKE ALL ON FUNCTION biha.check_restore_command() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION biha.check_restore_command() TO "BIHA_CLUSTER_MANAGEMENT_ROLE";

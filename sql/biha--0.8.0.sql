@@ -643,6 +643,11 @@ STRICT VOLATILE PARALLEL SAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'free_space_wrapper';
 
+CREATE FUNCTION "check_restore_command"() RETURNS TEXT
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'check_restore_command_wrapper';
+
 CREATE FUNCTION "force_quorum"(
     "nodes" INT[],
     "reason" TEXT

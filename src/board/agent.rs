@@ -38,6 +38,8 @@ pub struct AgentWords {
     pub wal_rate: AtomicU64,
     /// The newest timeline of which the archive has a history file, as far as this node has asked; 0 if it has none.
     pub archived_timeline: AtomicU32,
+    /// A session has left a request in [`crate::files::paths::ARCHIVE_TAKEOVER`].
+    pub has_archived_wal: AtomicBool,
     /// On a follower: the consumers of the leader's replication slots could not continue here.
     pub lacks_slots: AtomicBool,
     /// On a leader: such a slot was just created or dropped.

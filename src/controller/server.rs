@@ -31,6 +31,7 @@ impl Controller {
         let server = ServerStatus {
             position_hint: read.position_hint.map(|end| Position { lsn: end.lsn.max(unflushed), ..end }),
             archived_timeline: board::agent().archived_timeline.load(Ordering::SeqCst),
+            has_archived_wal: board::agent().has_archived_wal.load(Ordering::SeqCst),
             written: read.written.max(Lsn(board::agent().restored.load(Ordering::SeqCst))),
             disk_sick: sick,
             disk_full: sick && board::disks().error.load(Ordering::SeqCst) == libc::ENOSPC,

@@ -24,13 +24,6 @@ pub struct Part {
     pub length: u64,
 }
 
-impl Part {
-    /// All of a small file, such as a timeline's history.
-    pub fn small_file(path: String) -> Self {
-        Part { path, offset: 0, length: 1 << 20 }
-    }
-}
-
 /// Reads parts of files in the member's data directory: `None` where there is no such file.
 pub fn read_files(
     member: NodeId,

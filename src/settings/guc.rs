@@ -39,6 +39,8 @@ pub static HOST: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::ne
 pub static PORT: GucSetting<i32> = GucSetting::<i32>::new(0);
 /// `biha.autorewind`: whether the node is rewound automatically when its WAL has diverged from the leader's.
 pub static AUTOREWIND: GucSetting<bool> = GucSetting::<bool>::new(true);
+/// `biha.accept_archive_loss`: a forced quorum in this session continues without the archive's WAL.
+pub static ACCEPT_ARCHIVE_LOSS: GucSetting<bool> = GucSetting::<bool>::new(false);
 /// `biha.autoanalyze`: whether a new leader has autovacuum analyze the tables whose counters are missing or stale.
 pub static AUTOANALYZE: GucSetting<bool> = GucSetting::<bool>::new(true);
 /// `biha.autowaltrim`: whether a crashed leader's diverged WAL is trimmed where that makes pg_rewind unnecessary.
@@ -114,6 +116,14 @@ pub static PARAMETERS_VERSION: GucSetting<i32> = GucSetting::<i32>::new(0);
 
 /// Defines the settings. Called in `_PG_init`, after all others that define settings of biha.
 pub fn register() {
+    GucRegistry::define_bool_guc(
+        c"biha.accept_archive_loss",
+        c"Lets biha.force_quorum() continue if the archive cannot be replayed to its end.",
+        c"It can be set only in a session.",
+        &ACCEPT_ARCHIVE_LOSS,
+        GucContext::Userset,
+        GucFlags::DISALLOW_IN_FILE | GucFlags::NO_SHOW_ALL,
+    );
     use GucContext::{Postmaster, Sighup};
     let none = GucFlags::default();
     let int = |name, short, long, var, min, max, ctx, flags| {

@@ -109,6 +109,7 @@ fn incidents() -> Vec<Problem> {
         Code::ArchiveGap,
         Code::SlotDestroyed,
         Code::BackupNeeded,
+        Code::ForeignTimeline,
         Code::RehearsalFailed,
     ];
     let mut problems = board::health::observed().unwrap_or_default();

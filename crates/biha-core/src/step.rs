@@ -97,6 +97,8 @@ pub struct ServerStatus {
     /// The newest timeline of which the archive has a history file, as far as is known. The cluster may not have opened it:
     /// other servers may archive into the same place.
     pub archived_timeline: Timeline,
+    /// A session has fetched WAL from the archive for a forced quorum. The next [`Order::StopReceiving`] adds it to this node's WAL.
+    pub has_archived_wal: bool,
     /// In production: a checkpoint was made on the current timeline. Before that, pg_rewind would read an old
     /// timeline from the control file, which is all that it checks in PostgreSQL 15.
     pub checkpointed: bool,

@@ -1,6 +1,8 @@
 //! The record of the archive, of destroyed slots, of the last restore and of the last restore rehearsal. It is a part of the
 //! [incidents](crate::incidents).
 
+use std::collections::BTreeMap;
+
 use biha_core::{Lsn, Merge, NodeId, Timeline, WallTime, private_text};
 use serde::{Deserialize, Serialize};
 
@@ -8,9 +10,11 @@ use crate::{Code, Problem, Severity};
 
 /// The record must fit into one message, beside the other incidents.
 const MAX_INCIDENTS: usize = 32;
+const MAX_FOREIGN_TIMELINES: usize = 8;
 const MAX_DETAIL: usize = 400;
 const REHEARSAL: &str = "restore rehearsal";
 const RESTORE: &str = "restore";
+const FOREIGN_TIMELINE: &str = "foreign timeline";
 
 /// Why a consumer cannot continue with its slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -138,6 +142,7 @@ pub enum BackupChange {
     Rehearsal(Rehearsal),
     NoteRestore { timeline: Timeline, at: WallTime },
     NoteBackup(Timeline),
+    NoteForeignTimeline { timeline: Timeline, at: WallTime },
 }
 
 /// The numbers count the changes of a value, so that the last change prevails in a merge.
@@ -151,6 +156,8 @@ pub struct BackupRecord {
     unconfirmed: (u32, Option<(u64, u64)>),
     rehearsal: Option<(u32, Rehearsal, Progress)>,
     restore: Option<Restore>,
+    /// The newest timelines that other servers have put into the archive, and when each was found.
+    foreign_timelines: BTreeMap<Timeline, (Progress, WallTime)>,
 }
 
 impl Merge for BackupRecord {
@@ -158,6 +165,9 @@ impl Merge for BackupRecord {
         self.unbroken_since = self.unbroken_since.max(other.unbroken_since);
         self.unconfirmed = self.unconfirmed.max(other.unconfirmed);
         self.restore = self.restore.max(other.restore);
+        for (timeline, state) in &other.foreign_timelines {
+            self.note_foreign_timeline(*timeline, *state);
+        }
         let mut theirs = other.rehearsal.clone();
         if let Some((_, rehearsal, _)) = &mut theirs {
             rehearsal.remove_private_text();
@@ -182,6 +192,9 @@ impl BackupRecord {
             BackupChange::Rehearsal(rehearsal) => self.set_rehearsal(rehearsal),
             BackupChange::NoteRestore { timeline, at } => self.note_restore(timeline, at),
             BackupChange::NoteBackup(timeline) => self.note_backup(timeline),
+            BackupChange::NoteForeignTimeline { timeline, at } => {
+                self.note_foreign_timeline(timeline, (Progress::Open, at))
+            }
         }
     }
 
@@ -276,6 +289,19 @@ impl BackupRecord {
         }
     }
 
+    fn note_foreign_timeline(&mut self, timeline: Timeline, state: (Progress, WallTime)) {
+        let known = self.foreign_timelines.entry(timeline).or_insert(state);
+        *known = state.max(*known);
+        if self.foreign_timelines.len() > MAX_FOREIGN_TIMELINES {
+            self.foreign_timelines.pop_first();
+        }
+    }
+
+    /// Whether another server has opened this timeline.
+    pub fn is_foreign(&self, timeline: Timeline) -> bool {
+        self.foreign_timelines.contains_key(&timeline)
+    }
+
     /// Whether no base backup is known since the last restore.
     pub fn awaits_backup(&self) -> bool {
         self.restore.is_some_and(|restore| restore.progress == Progress::Open)
@@ -287,7 +313,8 @@ impl BackupRecord {
             self.incidents.iter_mut().map(|known| (known.lost.subject().as_str(), &mut known.progress));
         let rehearsal = self.rehearsal.as_mut().map(|(.., progress)| (REHEARSAL, progress));
         let restore = self.restore.as_mut().map(|restore| (RESTORE, &mut restore.progress));
-        for (subject, progress) in incidents.chain(rehearsal).chain(restore) {
+        let foreign = self.foreign_timelines.values_mut().map(|(progress, _)| (FOREIGN_TIMELINE, progress));
+        for (subject, progress) in incidents.chain(rehearsal).chain(restore).chain(foreign) {
             if subjects.iter().any(|named| named == subject) {
                 *progress = Progress::Acknowledged.max(*progress);
             }
@@ -305,10 +332,26 @@ impl BackupRecord {
         });
         let restore =
             self.restore.filter(|_| self.awaits_backup()).map(|restore| (restore.at, restore.problem()));
-        let all = self.open().map(|incident| (incident.at, incident.problem())).chain(failed).chain(restore);
+        let foreign = self.foreign_timelines.iter().rfind(|(_, (progress, _))| *progress == Progress::Open);
+        let foreign = foreign.map(|(timeline, (_, at))| (*at, foreign_timeline_problem(*timeline)));
+        let all = self
+            .open()
+            .map(|incident| (incident.at, incident.problem()))
+            .chain(failed)
+            .chain(restore)
+            .chain(foreign);
         all.map(|(at, problem)| Problem { since: Some(at), ..problem.with_command("bihactl acknowledge") })
             .collect()
     }
+}
+
+fn foreign_timeline_problem(timeline: Timeline) -> Problem {
+    let detail = format!(
+        "another server has put timeline {timeline} into the archive, and a restore would return that server's data"
+    );
+    let remedy = "Turn archive_mode off on that server. Then switch over, so that the cluster's timeline is the newest again, and take a \
+                  base backup. A restore to an earlier time needs --target-timeline. Afterwards";
+    Problem::new(Code::ForeignTimeline, Severity::Warning, detail, remedy).about(FOREIGN_TIMELINE)
 }
 
 impl Restore {

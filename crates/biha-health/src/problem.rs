@@ -111,6 +111,7 @@ codes! {
     ArchiveBehind "archive_behind" "archiver",
     ArchiveGap "archive_gap" "archiver",
     BackupNeeded "backup_needed" "archiver",
+    ForeignTimeline "foreign_timeline" "archiver",
     RehearsalFailed "rehearsal_failed" "rehearsal",
     UpgradeTask "upgrade_task" "upgrade_tasks",
     CertificateExpiring "certificate_expiring" "certificate",

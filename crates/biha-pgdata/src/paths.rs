@@ -43,6 +43,8 @@ pub const ARCHIVE_GAP_SEARCH: &str = "pg_biha/archive.search";
 pub const ARCHIVE_CONFIRMATION: &str = "pg_biha/archive.confirm";
 /// The same for a history file of which this node has only a placeholder.
 pub const PLACEHOLDER_SEARCH: &str = "pg_biha/archive.placeholder";
+/// The WAL that a forced quorum fetches from the archive, until it is in pg_wal.
+pub const ARCHIVE_TAKEOVER: &str = "pg_biha/archive.takeover";
 /// The limit on replication origins, if replay has needed more than the configured number.
 pub const ORIGIN_LIMIT: &str = "pg_biha/origin_limit";
 /// PostgreSQL's lock file.

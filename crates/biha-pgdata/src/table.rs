@@ -147,6 +147,7 @@ pub(crate) const TABLE: &[Entry] = &[
     entry(paths::ARCHIVE_PROGRESS, OF_THE_WAL),
     entry(paths::ARCHIVE_CONFIRMATION, OF_THE_NODE),
     entry(paths::ARCHIVE_GAP_SEARCH, OF_THE_NODE),
+    entry(paths::ARCHIVE_TAKEOVER, OF_THE_NODE),
     entry(paths::PLACEHOLDER_SEARCH, OF_THE_NODE),
     entry(paths::ORIGIN_LIMIT, OF_THE_NODE),
     entry(paths::ARCHIVE_VERIFICATION, OF_THE_NODE),

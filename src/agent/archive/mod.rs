@@ -21,6 +21,7 @@ mod search;
 pub mod shown;
 #[cfg(test)]
 mod simulation;
+pub mod takeover;
 mod timelines;
 mod verification;
 

@@ -8,13 +8,14 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use biha_core::{Diagnostic, Timeline};
+use biha_health::backups::BackupChange;
 use pgrx::{PgLogLevel, PgSqlErrorCode, warning};
 
 use super::command::{Fetch, FetchResult};
 use crate::board::{self, Status};
 use crate::files::paths;
 use crate::pg::report::ToPostgres;
-use crate::pg::{recovery, xlog};
+use crate::pg::{clock, recovery, xlog};
 use crate::settings::log_level::AGENT;
 use crate::wal::history;
 
@@ -49,11 +50,11 @@ impl ArchivedTimelines {
             if outcome == FetchResult::Fetched {
                 board::agent().archived_timeline.fetch_max(timeline, Ordering::SeqCst);
                 AGENT.log(&format!("the archive has timeline {timeline}"));
-                report_if_foreign(timeline);
                 // The other server may have opened more.
                 self.asked = None;
             }
         }
+        report_if_foreign(board::agent().archived_timeline.load(Ordering::SeqCst));
         if self.asked.is_some_and(|asked| asked.elapsed() < PERIOD) {
             return;
         }
@@ -72,11 +73,15 @@ impl ArchivedTimelines {
     }
 }
 
-/// Warns if no member has opened this timeline. As long as this node leads an older one no member can have opened a newer one.
+/// Reports a problem if no member has opened this timeline. As long as this node leads an older one no member can have opened a newer one.
 fn report_if_foreign(timeline: Timeline) {
     if !board::gate().is_open() || xlog::timeline_in_production().is_none_or(|own| own >= timeline) {
         return;
     }
+    if board::backups::record().is_foreign(timeline) {
+        return;
+    }
+    board::backups::change(BackupChange::NoteForeignTimeline { timeline, at: clock::wall() });
     let text = format!(
         "the archive has a history file of timeline {timeline}, which this cluster has not opened: another server archives into the \
          same place"

@@ -1,18 +1,20 @@
 //! Copies WAL files from a member that cannot stream them: a referee, or a standby whose replay is behind a change of timeline. A candidate
-//! does so if only that member has the last commits. A node also replaces its unreadable WAL in this way.
+//! does so if only that member has the last commits. A node also replaces its unreadable WAL in this way, and adds WAL from the archive.
 //!
 //! Nothing is being received here, and the startup process has replayed all that it has. It looks for more in `pg_wal`
 //! from time to time, and reads what it finds there.
 
+use std::fmt;
 use std::fs::File;
-use std::io;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use biha_core::wal::{PARTIAL, PageHeader, SegmentSize};
 use biha_core::{Diagnostic, HistoryEntry, NodeId, Position, Timeline, failure};
 
+use crate::files::{paths, with_path};
 use crate::members::query::{self, Part};
 use crate::pg::recovery;
 use crate::pg::xlog::{self, PAGE};
@@ -20,11 +22,69 @@ use crate::wal::{self, history};
 
 /// The name under which a segment is written. PostgreSQL removes files whose names begin so when it starts.
 const UNFINISHED: &str = "xlogtemp.biha";
+/// In bytes.
+const LONGEST_HISTORY: u64 = 1 << 20;
 
-/// Copies the WAL between two positions from this directory of the member, durably.
+/// A directory with WAL files.
+#[derive(Clone, Copy)]
+pub enum Source {
+    Member(NodeId, &'static str),
+    /// The files that a session has fetched from the archive.
+    Archive,
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Source::Member(id, _) => write!(f, "node {id}"),
+            Source::Archive => f.write_str("the archive"),
+        }
+    }
+}
+
+impl Source {
+    /// A part of the first of these files that exists.
+    fn read(
+        self,
+        names: &[String],
+        offset: u64,
+        length: u64,
+        is_superseded: &impl Fn() -> bool,
+    ) -> Result<Option<Vec<u8>>, Diagnostic> {
+        let Source::Member(id, directory) = self else {
+            let mut paths = names.iter().map(|name| Path::new(paths::ARCHIVE_TAKEOVER).join(name));
+            let read =
+                |path: PathBuf| read_part(&path, offset, length).map_err(|error| with_path(&path, &error));
+            return paths.find(|path| path.exists()).map(read).transpose().map_err(Diagnostic::of);
+        };
+        let parts = Vec::from_iter(names.iter().map(|name| Part {
+            path: format!("{directory}/{name}"),
+            offset,
+            length,
+        }));
+        Ok(query::read_files(id, &parts, is_superseded)?.into_iter().flatten().next())
+    }
+
+    /// A timeline's history file; `None` if it does not exist.
+    pub fn read_history(
+        self,
+        timeline: Timeline,
+        is_superseded: &impl Fn() -> bool,
+    ) -> Result<Option<Vec<u8>>, Diagnostic> {
+        self.read(&[history::file_name(timeline)], 0, LONGEST_HISTORY, is_superseded)
+    }
+}
+
+/// The result is shorter if the file ends before.
+pub fn read_part(path: &Path, offset: u64, length: u64) -> io::Result<Vec<u8>> {
+    let (mut file, mut content) = (File::open(path)?, Vec::new());
+    file.seek(SeekFrom::Start(offset))?;
+    file.take(length).read_to_end(&mut content).map(|_| content)
+}
+
+/// Copies the WAL between two positions, durably.
 pub fn copy(
-    from: NodeId,
-    directory: &str,
+    from: Source,
     end: Position,
     until: Position,
     is_superseded: impl Fn() -> bool,
@@ -32,25 +92,25 @@ pub fn copy(
     let name = history::file_name(until.timeline);
     let text = match until.timeline == end.timeline {
         true => None,
-        false => read_history(from, directory, until.timeline, &is_superseded)?,
+        false => from.read_history(until.timeline, &is_superseded)?,
     };
     let chain = match &text {
         Some(text) => history::parse(until.timeline, &String::from_utf8_lossy(text)),
         None => history::read(until.timeline).ok(),
     };
-    let chain = chain.ok_or_else(|| failure!("file {name} of node {from} is not valid"))?;
+    let chain = chain.ok_or_else(|| failure!("file {name} of {from} is not valid"))?;
     if !history::contains(&chain, end) {
         return Err(failure!("the history of timeline {} does not contain {end}", until.timeline));
     }
     let size = xlog::segment_size();
     for number in size.containing(end.lsn)..=size.ending_at(until.lsn) {
-        let segment = Segment { number, size, directory, chain: &chain };
+        let segment = Segment { number, size, chain: &chain };
         segment.copy(from, end, until, &is_superseded)?;
     }
     // The history files come last, because the startup process looks for a timeline's segments as soon as it finds that file.
     if let Some(text) = text {
         let between = end.timeline + 1..until.timeline;
-        let files = intermediate_histories(from, directory, &chain, between, &is_superseded)?;
+        let files = intermediate_histories(from, &chain, between, &is_superseded)?;
         // The files are written in descending order, so that the startup process finds all of them at once.
         for (timeline, text) in [(until.timeline, text)].into_iter().chain(files.into_iter().rev()) {
             let path = history::path(timeline);
@@ -66,8 +126,7 @@ pub fn copy(
 /// The history files to write for the numbers in `between`. PostgreSQL's search for newer timelines ends at the first missing file. A
 /// referee has only the files of the timelines that it has streamed, so the other numbers get placeholders.
 fn intermediate_histories(
-    from: NodeId,
-    directory: &str,
+    from: Source,
     chain: &[HistoryEntry],
     between: Range<Timeline>,
     is_superseded: &impl Fn() -> bool,
@@ -75,8 +134,8 @@ fn intermediate_histories(
     let mut files = Vec::new();
     for timeline in between {
         if chain.iter().any(|entry| entry.timeline == timeline) {
-            let text = read_history(from, directory, timeline, is_superseded)?;
-            let missing = || format!("node {from} does not have file {}", history::file_name(timeline));
+            let text = from.read_history(timeline, is_superseded)?;
+            let missing = || format!("{from} does not have file {}", history::file_name(timeline));
             files.push((timeline, text.ok_or_else(missing)?));
         } else if !Path::new(&history::path(timeline)).exists() {
             files.push((timeline, history::NOBODY_LED.into()));
@@ -85,29 +144,16 @@ fn intermediate_histories(
     Ok(files)
 }
 
-/// A timeline's history file in this directory of the member; `None` if it does not exist.
-pub fn read_history(
-    from: NodeId,
-    directory: &str,
-    timeline: Timeline,
-    is_superseded: &impl Fn() -> bool,
-) -> Result<Option<Vec<u8>>, Diagnostic> {
-    let file = Part::small_file(format!("{directory}/{}", history::file_name(timeline)));
-    Ok(query::read_files(from, &[file], is_superseded)?.pop().flatten())
-}
-
 struct Segment<'a> {
     number: u64,
     size: SegmentSize,
-    /// Where the other member has it.
-    directory: &'a str,
     chain: &'a [HistoryEntry],
 }
 
 impl Segment<'_> {
     fn copy(
         &self,
-        from: NodeId,
+        from: Source,
         end: Position,
         until: Position,
         is_superseded: &impl Fn() -> bool,
@@ -120,16 +166,12 @@ impl Segment<'_> {
             self.own_beginning(end).map_err(|e| failure!("could not read the WAL before {end}: {e}"))?;
         let offset = own.len() as u64;
         let length = self.size.bytes().min((until.lsn.0 - start).next_multiple_of(PAGE)) - offset;
-        let parts = ["", PARTIAL].map(|suffix| Part {
-            path: format!("{}/{name}{suffix}", self.directory),
-            offset,
-            length,
-        });
-        let theirs = query::read_files(from, &parts, is_superseded)?.into_iter().flatten().next();
-        let theirs = theirs.ok_or_else(|| failure!("node {from} does not have segment {name}"))?;
+        let names = ["", PARTIAL].map(|suffix| format!("{name}{suffix}"));
+        let theirs = from.read(&names, offset, length, is_superseded)?;
+        let theirs = theirs.ok_or_else(|| failure!("{from} does not have segment {name}"))?;
         // A recycled file has the name of this segment too, and must not replace the page in which this node's WAL ends.
         if PageHeader::parse(&theirs).is_some_and(|header| header.address.0 != start + offset) {
-            return Err(failure!("node {from} does not have segment {name}"));
+            return Err(failure!("{from} does not have segment {name}"));
         }
         let content = [own, theirs].concat();
         let write = |name: &str, content: &[u8]| {

@@ -2,6 +2,7 @@
 //! the replay stalls.
 
 mod abandoned_target;
+pub mod archived_wal;
 mod copied_wal;
 pub mod final_replay;
 mod force;

@@ -16,9 +16,10 @@ use biha_core::{
 use biha_io::secret_text::SecretText;
 use pgrx::log;
 
+use super::copied_wal::{self, Source};
 use super::server_settings::{READ_TIMEOUT, ServerSettings, reload_recovery};
 use super::stream::{Stream, is_startup_detached};
-use super::{copied_wal, final_replay, force, incomplete_record, restore_command, wal_repair};
+use super::{archived_wal, final_replay, force, incomplete_record, restore_command, wal_repair};
 use crate::agent::order::{is_superseded, superseded};
 use crate::agent::timing::Steps;
 use crate::agent::{slots, verification};
@@ -78,6 +79,7 @@ impl Receiver {
     pub fn stop(&mut self, id: OrderId) -> Result<OrderResult, Diagnostic> {
         let mut steps = Steps::new();
         self.stop_all_sources(id, &mut steps)?;
+        archived_wal::install_if_requested();
         let end = end::find()?;
         (self.end, self.last_end) = (Some(end.position), Some(end.position));
         verification::check_crashed_wal(end.position)?;
@@ -131,7 +133,7 @@ impl Receiver {
         let end = end::find()?.position;
         if end < until {
             let copy = |directory, end| {
-                copied_wal::copy(from, directory, end, until, || is_superseded(id))
+                copied_wal::copy(Source::Member(from, directory), end, until, || is_superseded(id))
                     .map_err(|text| if is_superseded(id) { superseded() } else { text })
             };
             let fetched = if is_referee(from) {
@@ -213,7 +215,7 @@ impl Receiver {
         }
         // PostgreSQL assumes that all received WAL is in pg_wal, so a missing file would cause a PANIC as soon as a stream begins.
         if let Some(Range { start, end }) = self.unreadable {
-            copied_wal::copy(leader, wal::DIR, start, end, || is_superseded(id))
+            copied_wal::copy(Source::Member(leader, wal::DIR), start, end, || is_superseded(id))
                 .map_err(|e| failure!("could not replace the unreadable WAL at {start}: {e}"))?;
             log!("replaced the unreadable WAL from {start} to {end} with that of node {leader}");
             self.unreadable = None;

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use biha_core::{Diagnostic, Lsn, Mode, NodeState, Position};
 use pgrx::log;
 
-use super::{copied_wal, final_replay};
+use super::copied_wal::{self, Source};
+use super::final_replay;
 use crate::board;
 use crate::files::paths;
 use crate::pg::xlog;
@@ -42,7 +43,8 @@ pub fn replay_past(
                 Some(Mode::RefereeWithWal) => paths::RECEIVED_WAL,
                 Some(Mode::Referee) | None => continue,
             };
-            if let Err(text) = copied_wal::copy(source, directory, start, until, is_canceled) {
+            if let Err(text) = copied_wal::copy(Source::Member(source, directory), start, until, is_canceled)
+            {
                 log!("could not replace the unreadable WAL at {start}: {text}");
                 continue;
             }

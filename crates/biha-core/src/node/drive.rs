@@ -44,7 +44,7 @@ impl Node {
             // standby. Both need a restart.
             return Some(Order::Restart { rewind: None, drain: false });
         }
-        if self.wal == Wal::Unknown {
+        if self.wal == Wal::Unknown || self.server.has_archived_wal {
             return Some(Order::StopReceiving);
         }
         // Never stream again from the leader of a lower term. It could have commits acknowledged by this node

@@ -226,6 +226,25 @@ pub fn file_of(history: &[HistoryEntry], number: u64, size: SegmentSize) -> Opti
     Some(size.file_name(newest.timeline, number))
 }
 
+/// Names of WAL files of this history after the one with this position. They include one of any run of files that is at least half as long as
+/// the gap before it.
+pub fn later_segments(history: &[HistoryEntry], end: Lsn, size: SegmentSize) -> Vec<String> {
+    /// Beyond the end of the WAL, each of so many segments is searched for. The further searches have growing distances.
+    const NEAR: u64 = 8;
+    /// The greatest distance of those searches, in segments.
+    const FAR: u64 = 100_000;
+    let distances =
+        std::iter::successors(Some(1), |last| Some(last + if *last < NEAR { 1 } else { last / 2 }));
+    let mut numbers: Vec<u64> = distances
+        .take_while(|distance| *distance <= FAR)
+        .map(|distance| size.ending_at(end) + distance)
+        .collect();
+    // However far the newest timeline is, its first file shows that the recovery has not reached that timeline.
+    let newest = history.last().map(|entry| size.containing(entry.fork));
+    numbers.extend(newest.filter(|number| *number > size.ending_at(end) && !numbers.contains(number)));
+    numbers.into_iter().filter_map(|number| file_of(history, number, size)).collect()
+}
+
 /// The files that recovery or logical decoding reads between two positions.
 pub fn files_between(history: &[HistoryEntry], from: Lsn, end: Lsn, size: SegmentSize) -> Vec<String> {
     (size.containing(from)..size.following(end)).filter_map(|number| file_of(history, number, size)).collect()

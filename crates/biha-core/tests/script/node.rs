@@ -336,6 +336,7 @@ fn server(args: &mut Args) -> Parsed<Input> {
         consistent,
         streaming: args.flag("streaming"),
         archived_timeline: args.key_or("archived", 0)?,
+        has_archived_wal: args.flag("archived-wal"),
         checkpointed: args.flag("checkpointed"),
         disk_sick: args.flag("sick"),
         disk_full: false,

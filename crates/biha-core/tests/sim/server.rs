@@ -112,6 +112,7 @@ impl Server {
             consistent: up && self.log.records.len() >= self.consistent_from,
             streaming: self.streaming,
             archived_timeline: 0,
+            has_archived_wal: false,
             checkpointed: self.checkpointed,
             disk_sick: false,
             disk_full: false,

@@ -15,7 +15,8 @@ const EPOCH: WallTime = 1_800_000_000_000_000;
 #[test]
 fn the_record_has_its_released_format() {
     let content = include_str!("../../../../pg_test/golden/records/incidents.json");
-    let with_later_fields = content.replace(r#"},"choices""#, r#","restore":null},"choices""#);
+    let with_later_fields =
+        content.replace(r#"},"choices""#, r#","restore":null,"foreign_timelines":{}},"choices""#);
     assert_eq!(RECORD.rewritten(content).unwrap(), with_later_fields);
 }
 
@@ -54,7 +55,10 @@ fn change(record: &mut Incidents, node: NodeId, kind: u8, number: u32, suspects:
             let lost = Lost::Slot { name, fate: SlotFate::Repair };
             record.backups.apply(BackupChange::Report { lost, node, at });
         }
-        7 => record.backups.apply(BackupChange::UnbrokenSince(is_even.then_some(at))),
+        7 => {
+            record.backups.apply(BackupChange::UnbrokenSince(is_even.then_some(at)));
+            record.backups.apply(BackupChange::NoteForeignTimeline { timeline: number, at });
+        }
         8 => record.backups.apply(BackupChange::AddUnconfirmed { first: 1, last: u64::from(number) }),
         9 => record.backups.apply(BackupChange::ConfirmUpTo(u64::from(number))),
         10 => {

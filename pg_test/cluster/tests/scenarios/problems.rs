@@ -111,6 +111,7 @@ fn each_code_has_an_entry_in_the_manual_and_a_test() {
         include_str!("owed_wal.rs"),
         include_str!("rehearsal.rs"),
         include_str!("restore_in_place.rs"),
+        include_str!("restore_targets.rs"),
         include_str!("client_outcomes.rs"),
         include_str!("other_libraries.rs"),
         include_str!("callbacks.rs"),

@@ -20,7 +20,7 @@ use pgrx::{log, warning};
 
 use self::received::ReceivedWal;
 use self::removed::RemovedWal;
-use super::copied_wal::read_history;
+use super::copied_wal::Source;
 use super::receiver::AWAIT_END_POLL;
 use crate::agent::handover;
 use crate::agent::order::{is_superseded, superseded};
@@ -323,7 +323,7 @@ fn position_of(
 fn history_of(leader: NodeId, is_superseded: impl Fn() -> bool) -> Result<Vec<HistoryEntry>, Diagnostic> {
     let timeline = position_of(leader, &[], &is_superseded)?.timeline;
     let path = history::path(timeline);
-    let found = read_history(leader, wal::DIR, timeline, &is_superseded)?;
+    let found = Source::Member(leader, wal::DIR).read_history(timeline, &is_superseded)?;
     let text = match found {
         Some(text) => String::from_utf8(text).map_err(Diagnostic::of)?,
         // The first timeline has none.

@@ -40,6 +40,9 @@ pub struct Switchover {
     /// With --to-site and --force: succeed and change nothing if the site leads already, and no other site is lost.
     #[arg(long, requires_all = ["force", "to_site"])]
     pub if_needed: bool,
+    /// With --to-site and --force: continue if the WAL archive cannot be replayed to its end.
+    #[arg(long, requires_all = ["force", "to_site"])]
+    pub accept_archive_loss: bool,
     /// Seconds to wait for the new leader, in addition to twice the drain time.
     #[arg(short = 't', long, value_name = "SECONDS", default_value_t = 30)]
     pub timeout: u64,
@@ -67,6 +70,7 @@ pub fn run(args: &Switchover) -> Result<()> {
         to_site: args.to_site.clone(),
         reason: args.reason.clone(),
         if_needed: args.if_needed,
+        accepts_archive_loss: args.accept_archive_loss,
         timeout: Duration::from_secs(args.timeout),
         drain: args.drain,
         dry_run: args.dry_run,

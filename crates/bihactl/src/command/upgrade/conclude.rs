@@ -84,8 +84,11 @@ impl Session<'_> {
         if self.journal.plan.is_some() {
             self.start(&host.old)?;
             if self.journal.is_sole_survivor {
-                let order =
-                    format!("SELECT biha.force_quorum(ARRAY[{}], 'rollback of a major upgrade')", host.id);
+                // The cluster was stopped cleanly, so the archive has nothing that this node lacks.
+                let order = format!(
+                    "SET biha.accept_archive_loss = on; SELECT biha.force_quorum(ARRAY[{}], 'rollback of a major upgrade')",
+                    host.id
+                );
                 self.retry("the forced quorum", || {
                     if host.node_files()?.config.members.len() > 1 {
                         host.superuser_session("biha_db")?

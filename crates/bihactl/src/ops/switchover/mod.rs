@@ -44,6 +44,8 @@ pub struct Request {
     pub reason: Option<String>,
     /// A forced switchover to a site changes nothing if that site leads, and no other site is lost.
     pub if_needed: bool,
+    /// A forced switchover to a site continues if the archive cannot be replayed to its end.
+    pub accepts_archive_loss: bool,
     /// How long to wait for the new leader, in addition to twice the drain time.
     pub timeout: Duration,
     pub drain: drain::Options,
@@ -64,7 +66,7 @@ pub fn perform(connect: &Connect, request: &Request) -> Result<()> {
             ui::say(&format!("node {leader} is the leader already, and no node is left to evict"));
             return Ok(());
         }
-        return site::force(&login, site, reason, timeout, request.dry_run);
+        return site::force(&login, site, reason, request);
     }
     let forwarder = member_beside_closed_leader(&login);
     let is_forwarded = forwarder.is_some();

@@ -4,16 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Error, Result};
+use tokio_postgres::error::{Severity, SqlState};
 
+use super::Request;
 use super::readiness::ready_soonest;
 use crate::hint::{Placeholder, bihactl};
-use crate::outcome::{Advice, failed, refused};
-use crate::sql::{Client, ClusterView, Login, NodeView, describe, read_cluster, read_view};
+use crate::outcome::{Advice, diagnostic, failed, refused};
+use crate::sql::{
+    Client, ClusterView, Login, NodeView, SqlError, describe, read_cluster, read_view, server_error,
+};
 use crate::{interrupt, render, report, ui};
 
 /// Poll interval while waiting for the new leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The code with which a forced quorum reports that it cannot replay the whole archive.
+const ARCHIVE_LOSS: SqlState = SqlState::IO_ERROR;
 
 /// The node of this site to make the leader, or `None` if one of them leads already.
 pub fn target<'a>(view: &'a ClusterView, site: &str) -> Result<Option<&'a NodeView>> {
@@ -173,10 +179,23 @@ pub fn leader_without_loss(login: &Login, site: &str) -> Result<Option<i32>> {
 }
 
 /// Makes a site continue without the others, and waits until one of its nodes accepts writes.
-pub fn force(login: &Login, site: &str, reason: &str, timeout: Duration, dry_run: bool) -> Result<()> {
+pub fn force(login: &Login, site: &str, reason: &str, request: &Request) -> Result<()> {
+    let Request { timeout, dry_run, accepts_archive_loss, .. } = *request;
     let mut client = login.connect()?;
     let (view, _) = read_view(&mut client)?;
+    let own: i32 = client.query_one("SELECT current_setting('biha.id')::int", &[])?.get(0);
     let Division { stay, lost } = divide(&view, site)?;
+    // The node that gets the call replays the archive, so it must be able to lead.
+    let rank = |node: &&NodeView| (!node.is_referee(), node.can_be_leader && node.can_vote, node.id == own);
+    if let Some(best) = view
+        .nodes
+        .iter()
+        .filter(|node| stay.contains(&node.id))
+        .max_by_key(rank)
+        .filter(|best| best.id != own)
+    {
+        client = login.at(&best.host, best.port).connect()?;
+    }
     ui::say(&format!("node {} continues without node {}", numbers(&stay), numbers(&lost)));
     ui::say(&match missing(&mut client, &stay, &lost)? {
         _ if view.sync_sites_now > 0
@@ -199,13 +218,23 @@ pub fn force(login: &Login, site: &str, reason: &str, timeout: Duration, dry_run
             .to_owned(),
     });
     ui::say("make sure that the lost nodes are down or isolated, or both sides accept writes");
+    // Only the operator knows how long the archive may take.
+    client.remove_timeouts()?;
     if dry_run {
-        return Ok(());
+        return describe_archive(&mut client, accepts_archive_loss);
     }
+    client.on_notice(|notice| {
+        if notice.parsed_severity() == Some(Severity::Notice) {
+            ui::say(notice.message());
+        } else if *notice.code() == ARCHIVE_LOSS {
+            ui::warn(notice.message(), "");
+        }
+    })?;
+    if accepts_archive_loss {
+        client.batch_execute("SET biha.accept_archive_loss = on")?;
+    }
+    client.change("SELECT biha.force_quorum($1, $2)", &[&stay, &reason]).map_err(|error| refusal(&error))?;
     let start = Instant::now();
-    client
-        .change("SELECT biha.force_quorum($1, $2)", &[&stay, &reason])
-        .map_err(|e| refused(describe(&e)))?;
     let hosts = view.nodes.iter().filter(|node| stay.contains(&node.id) && !node.is_referee());
     let hosts = hosts.map(|node| (node.host.clone(), node.port)).chain(login.hosts.iter().cloned());
     let login = Login { hosts: hosts.collect(), ..login.clone() };
@@ -249,6 +278,36 @@ pub fn force(login: &Login, site: &str, reason: &str, timeout: Duration, dry_run
          why none of the remaining nodes leads: {}",
         bihactl("status")
     )))
+}
+
+fn describe_archive(client: &mut Client, accepts_loss: bool) -> Result<()> {
+    match client.query_one("SELECT biha.check_restore_command()", &[]) {
+        Ok(row) => ui::say(row.get(0)),
+        Err(error) if error.code() == Some(&SqlState::UNDEFINED_FUNCTION) => {
+            ui::warn(
+                "the archive is not checked, because the extension in biha_db has an earlier version",
+                "",
+            );
+        }
+        Err(error) if accepts_loss && is_archive_loss(&error) => {
+            ui::warn(&diagnostic(&server_error(&error)).message, "")
+        }
+        Err(error) => return Err(refusal(&error)),
+    }
+    Ok(())
+}
+
+fn is_archive_loss(error: &SqlError) -> bool {
+    error.code() == Some(&ARCHIVE_LOSS)
+}
+
+/// The server's hint about the archive names a setting, for which this command has an option.
+fn refusal(error: &SqlError) -> Error {
+    if !is_archive_loss(error) {
+        return refused(describe(error));
+    }
+    refused(diagnostic(&server_error(error)).message)
+        .hint("Correct the cause, and repeat the command. To continue without those commits, add --accept-archive-loss.")
 }
 
 /// Are all lost nodes that had WAL at one site?
