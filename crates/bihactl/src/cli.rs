@@ -19,7 +19,7 @@ use crate::command::operate::{
     acknowledge, drill, encryption, off, reclone, reload, repair, restart, rotate, service_mode, settings,
     switchover,
 };
-use crate::command::setup::{add, clone, init, rejoin, remove, restore};
+use crate::command::setup::{add, clone, follow, init, rejoin, remove, restore};
 use crate::command::{run, upgrade};
 use crate::connect::{self, Connect};
 use crate::datadir::DataDir;
@@ -60,6 +60,8 @@ pub enum Command {
     Restore(restore::Restore),
     #[command(about = "Turn a copy of a node's data directory into a new cluster")]
     Clone(clone::CloneCopy),
+    #[command(about = "Follow another site with a standby that can take over")]
+    Follow(follow::Follow),
     #[command(about = "Show the members of a cluster and its problems")]
     Status(status::Status),
     #[command(about = "Show the failovers, switchovers and other events of a cluster")]
@@ -160,6 +162,7 @@ impl Command {
             Command::Node(NodeCommand::Add(args)) => args.options.node.format,
             Command::Clone(args) => args.node.format,
             Command::Restore(args) => args.format,
+            Command::Follow(args) => args.format,
             Command::Switchover(args) => args.format,
             Command::Drill(args) => args.format,
             Command::ServiceMode(args) => args.format,
@@ -224,6 +227,7 @@ pub fn run(cli: &Cli) -> Result<()> {
         Command::Node(NodeCommand::Add(args)) => return add::run(args),
         Command::Restore(args) => return restore::run(args),
         Command::Clone(args) => return clone::run(args),
+        Command::Follow(args) => return follow::run(args),
         Command::Proxy(args) => return proxy::run(args),
         Command::Vip(args) => return vip::run(args),
         Command::Leads(args) => return vip::leads::run(args),

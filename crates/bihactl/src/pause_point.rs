@@ -26,3 +26,8 @@ pub fn pause_point(pgdata: &Path, name: &str) {
         let _ = kill_process(getpid(), Signal::STOP);
     }
 }
+
+/// [`pause_point`] for a data directory that has no pg_biha. The test creates that directory beside it.
+pub fn pause_point_without_biha(pgdata: &Path, name: &str) {
+    pause_point(&pgdata.join(".."), name);
+}

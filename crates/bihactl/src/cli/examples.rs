@@ -95,6 +95,17 @@ pub(super) const EXAMPLES: &[(&str, &[Example])] = &[
         ],
     ),
     (
+        "bihactl follow",
+        &[
+            (
+                "Stream from another site",
+                "bihactl follow -D /data/pg --source 'host=db1,db2,db3 user=replicator'",
+            ),
+            ("Check the standby", "bihactl follow -D /data/pg --check"),
+            ("On the leader, let the other site take over", "bihactl follow -D /data/pg --demote"),
+        ],
+    ),
+    (
         "bihactl clone",
         &[
             (

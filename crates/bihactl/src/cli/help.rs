@@ -7,7 +7,7 @@ use super::examples::EXAMPLES;
 /// The visible commands under their headings.
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Inspect", &["status", "doctor", "history", "verify", "verify-wal", "report"]),
-    ("Set up", &["init", "add", "remove", "clone", "run"]),
+    ("Set up", &["init", "add", "remove", "clone", "follow", "run"]),
     ("Maintain", &["switchover", "restart", "service-mode", "drill", "upgrade"]),
     ("Configure", &["settings", "reload", "encryption", "rotate"]),
     ("Connect", &["generate", "proxy", "vip"]),
@@ -23,6 +23,7 @@ const PAGES: &[(&str, &[&str])] = &[
     ("docs/operate/backups.md", &["verify-wal"]),
     ("docs/install/install.md", &["init"]),
     ("docs/operate/nodes.md", &["add", "remove", "clone"]),
+    ("docs/recover/standby-site.md", &["follow"]),
     ("docs/install/containers.md", &["run"]),
     ("docs/operate/maintenance.md", &["switchover", "restart", "service-mode"]),
     ("docs/install/checklist.md", &["drill"]),

@@ -32,11 +32,25 @@ pub struct Mark {
     /// Set from the start of the recovery until its result has been checked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unchecked: Option<UncheckedRecovery>,
+    /// Set if the directory is no copy, but a standby that is being promoted. No command replaces such a directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub promotion: Option<Promotion>,
     /// The configuration of the cluster from which it was made.
     pub config: Option<ClusterConfig>,
     /// The settings in biha's files, which are gone once biha is removed from the copy.
     #[serde(flatten)]
     pub inherited: Inherited,
+}
+
+/// Why a standby is promoted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Promotion {
+    /// The standby has all WAL of its source, which was demoted.
+    Planned,
+    /// The source is lost.
+    Forced,
+    /// The source is lost, and the operator has accepted that its archive is of no use.
+    WithoutArchive,
 }
 
 /// What a later run needs in order to check a recovery that has already ended.
@@ -147,6 +161,7 @@ mod tests {
             begun: true,
             timeline: Some(4),
             unchecked: Some(UncheckedRecovery { first_segment: "0".repeat(24), wants_all_wal: true }),
+            promotion: Some(Promotion::Forced),
             config: Some(config),
             inherited: Inherited {
                 parameters: vec!["work_mem".into()],

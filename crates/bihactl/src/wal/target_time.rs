@@ -15,7 +15,8 @@ use crate::tools::{Show, Tools, run};
 /// The settings that decide what the text of a time means.
 const SETTINGS: [&str; 3] = ["timezone", "datestyle", "timezone_abbreviations"];
 /// A text that has one meaning with both of these depends on neither setting. [`super::target::Target::check`] refuses abbreviations of zones.
-const PROBES: [[&str; 2]; 2] = [["timezone=UTC+12", "datestyle=ISO,MDY"], ["timezone=UTC-14", "datestyle=ISO,DMY"]];
+const PROBES: [[&str; 2]; 2] =
+    [["timezone=UTC+12", "datestyle=ISO,MDY"], ["timezone=UTC-14", "datestyle=ISO,DMY"]];
 
 /// The local clock shows that time twice or never, at a change of daylight saving time.
 const NOT_UNIQUE: &str = "not_unique";
@@ -52,6 +53,13 @@ pub fn resolve(tools: &Tools, text: &str, settings: Option<&TimeSettings>) -> Re
         return Ok(time);
     }
     let reader = Reader::new(tools, text)?;
+    let is_zone =
+        |word: &&str| word.starts_with(|first: char| first.is_ascii_alphabetic()) && word.contains('/');
+    if let Some(zone) = text.split_whitespace().find(is_zone)
+        && reader.answer(&[format!("{}={zone}", SETTINGS[0])]).is_ok_and(|answer| answer.contains(NOT_UNIQUE))
+    {
+        return Err(ambiguous(text, "In that time zone, a change of the clocks repeats or skips that time."));
+    }
     let Some(TimeSettings(settings)) = settings else {
         return match PROBES.map(|settings| reader.time(&settings.map(str::to_owned))) {
             [Ok(first), Ok(second)] if first == second => Ok(first),

@@ -1,11 +1,10 @@
-//! Finds the timelines that an archive has, and the names of WAL files that would show a gap.
+//! Finds the timelines that an archive has.
 
 use std::collections::BTreeMap;
-use std::iter::successors;
 
 use anyhow::{Context, Result};
 use biha_core::wal::{SegmentSize, history};
-use biha_core::{HistoryEntry, Lsn, Position, Timeline, history_file_name};
+use biha_core::{HistoryEntry, Position, Timeline, history_file_name};
 
 use super::plan::Branch;
 use crate::sql::Client;
@@ -13,10 +12,8 @@ use crate::sql::Client;
 /// So many numbers may be missing in an archive one after the other. Elections that open no timeline leave numbers out, and
 /// who streams WAL fetches the newest history file only.
 const LONGEST_GAP: u32 = 64;
-/// Beyond the end of the WAL, each of so many segments is searched for. The further searches have growing distances.
-const NEAR: u64 = 8;
-/// The greatest distance of those searches, in segments.
-const FAR: u64 = 100_000;
+/// So many segments before the replay position are tried as proof that the archive answers.
+const WITNESSES: u64 = 8;
 
 /// The history files that an archive has after a backup's timeline.
 #[derive(Debug, Default)]
@@ -94,18 +91,12 @@ impl HistoryFiles {
     }
 }
 
-/// Names of WAL files of this history after the one with this position. They include one of any run of files that is at least half as long as
-/// the gap before it.
-pub fn later_segments(history: &[HistoryEntry], end: Lsn, size: SegmentSize) -> Vec<String> {
-    let distances = successors(Some(1), |last| Some(last + if *last < NEAR { 1 } else { last / 2 }));
-    let mut numbers: Vec<u64> = distances
-        .take_while(|distance| *distance <= FAR)
-        .map(|distance| size.ending_at(end) + distance)
-        .collect();
-    // However far the newest timeline is, its first file shows that the recovery has not reached that timeline.
-    let newest = history.last().map(|entry| size.containing(entry.fork));
-    numbers.extend(newest.filter(|number| *number > size.ending_at(end) && !numbers.contains(number)));
-    numbers.into_iter().filter_map(|number| history::file_of(history, number, size)).collect()
+/// Files that an archive probably has if a standby has replayed up to `end`.
+pub fn witnesses(end: Position, size: SegmentSize) -> Vec<String> {
+    let last = size.ending_at(end.lsn);
+    let segments =
+        (last.saturating_sub(WITNESSES)..=last).rev().map(|number| size.file_name(end.timeline, number));
+    segments.chain([history_file_name(end.timeline)]).collect()
 }
 
 /// The timeline on which this server writes, and the text of its history file.
@@ -124,6 +115,9 @@ pub fn history_of_primary(client: &mut Client) -> Result<Vec<HistoryEntry>> {
 
 #[cfg(test)]
 mod tests {
+    use biha_core::Lsn;
+    use biha_core::wal::history::later_segments;
+
     use super::*;
 
     const SECOND: [HistoryEntry; 1] = [HistoryEntry { timeline: 2, fork: Lsn(0) }];

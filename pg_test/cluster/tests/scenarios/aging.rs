@@ -6,7 +6,7 @@
 mod ledger;
 mod life;
 mod procedures;
-mod repository;
+pub mod repository;
 
 use std::env;
 

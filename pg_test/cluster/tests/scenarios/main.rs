@@ -172,6 +172,7 @@ mod silent_loss_of_leader;
 mod sites;
 mod snapshots;
 mod stalled_follower;
+mod standby_site;
 mod stands_aside;
 mod status_page;
 mod stream_breaks;

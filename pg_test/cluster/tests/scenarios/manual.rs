@@ -11,7 +11,7 @@ fn section<'a>(page: &'a str, heading: &str) -> impl Iterator<Item = &'a str> {
 }
 
 /// The pages on which every code block is either run by a scenario, or marked with the reason why it is not.
-const RECIPE_PAGES: [&str; 7] = [
+const RECIPE_PAGES: [&str; 8] = [
     include_str!("../../../../docs/install/moving.md"),
     include_str!("../../../../docs/operate/backups.md"),
     include_str!("../../../../docs/recover/disaster-recovery.md"),
@@ -19,6 +19,7 @@ const RECIPE_PAGES: [&str; 7] = [
     include_str!("../../../../docs/configure/read-replicas.md"),
     include_str!("../../../../docs/recover/restoring.md"),
     include_str!("../../../../docs/recover/runbooks.md"),
+    include_str!("../../../../docs/recover/standby-site.md"),
 ];
 
 /// A code block of these pages.

@@ -180,6 +180,15 @@ fn move_and_return(name: &str, obstacle: Obstacle) {
     });
 }
 
+/// The commands of the manual of 0.7.0.
+const ARCHIVE_STANDBY: &str = "set -e
+    bihactl remove -D /data/standby --force && touch /data/standby/standby.signal
+    echo \"restore_command = 'cp /archive/%f %p'\" >>/data/standby/postgresql.auto.conf
+    pg_ctl -D /data/standby -l /data/standby.log start";
+const ARCHIVE_TAKEOVER: &str = "set -e
+    pg_ctl -D /data/standby stop
+    bihactl init --from-backup 'cp -a --reflink=auto /data/standby/. %d' -D /data/pg --host far --start";
+
 #[test]
 fn a_standby_of_the_archive_follows_a_switchover_and_becomes_a_cluster() {
     let archive = Archive::make().expect("the archive's directory");
@@ -190,9 +199,8 @@ fn a_standby_of_the_archive_follows_a_switchover_and_becomes_a_cluster() {
         leader.biha("SELECT biha.set_heartbeat_max_lost(17)")?;
         let standby = Node { data: back_up(cluster, leader, "standby")?, ..far.clone() };
         standby.append("postgresql.auto.conf", &format!("port = {}\n", far.address.port))?;
-        let type_recipe = |cluster: &Cluster, recipe: Recipe| {
-            let script = recipe
-                .script()
+        let type_recipe = |cluster: &Cluster, script: &str| {
+            let script = script
                 .replace("/data/standby", &standby.data.to_string_lossy())
                 .replace("cp /archive/%f %p", &archive.restore_command())
                 .replace(
@@ -203,14 +211,13 @@ fn a_standby_of_the_archive_follows_a_switchover_and_becomes_a_cluster() {
             ensure!(result.status.success(), "{}", both_streams(&result));
             Ok(both_streams(&result))
         };
-        type_recipe(cluster, recipe("archive-standby"))?;
+        type_recipe(cluster, ARCHIVE_STANDBY)?;
 
         let leader = make_leader(cluster, 2)?;
         leader.query(INSERT)?;
         archive_all(&archive, leader)?;
         standby.wait_value("the rows of the next leader", ROWS, "200", LONG_ENOUGH)?;
-        let refusal =
-            type_recipe(cluster, recipe("archive-takeover")).err().context("two clusters accept writes")?;
+        let refusal = type_recipe(cluster, ARCHIVE_TAKEOVER).err().context("two clusters accept writes")?;
         ensure!(refusal.to_string().contains("the cluster is not lost"), "{refusal}");
         std::fs::remove_dir_all(&far.data)?;
         standby.start()?;
@@ -220,7 +227,7 @@ fn a_standby_of_the_archive_follows_a_switchover_and_becomes_a_cluster() {
         for id in [1, 2] {
             cluster.forget(id)?.stop(StopMode::Immediate)?;
         }
-        type_recipe(cluster, recipe("archive-takeover"))?;
+        type_recipe(cluster, ARCHIVE_TAKEOVER)?;
         let timeout = far.value("SHOW biha.heartbeat_max_lost")?;
         ensure!(timeout == "17", "the new cluster has not the lost cluster's settings: {timeout}");
         far.query(INSERT)?;

@@ -2,6 +2,7 @@
 
 pub mod add;
 pub mod clone;
+pub mod follow;
 pub mod init;
 pub mod rejoin;
 pub mod remove;

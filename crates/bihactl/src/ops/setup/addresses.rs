@@ -57,8 +57,7 @@ pub fn inherit(conf: &mut BihaConf, node: &NodeOptions, original: &str) -> Resul
 
 /// The addresses that [`inherit`] sets, if it changes them. Refuses a copy that no other machine could reach.
 pub fn of_copy(node: &NodeOptions, original: &str) -> Result<Option<String>> {
-    let is_wildcard = |name: &str| name == "*" || name.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified());
-    if are_given(node) || own_address::items(original).any(is_wildcard) {
+    if are_given(node) || are_all(original) {
         return Ok(None);
     }
     let addresses = with_host("localhost", node);
@@ -70,6 +69,12 @@ pub fn of_copy(node: &NodeOptions, original: &str) -> Result<Option<String>> {
         return Err(refused(text).hint("Name this node's addresses with --listen-addresses."));
     }
     Ok(Some(addresses))
+}
+
+/// Whether a server with this `listen_addresses` listens on all addresses.
+pub fn are_all(addresses: &str) -> bool {
+    own_address::items(addresses)
+        .any(|name| name == "*" || name.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()))
 }
 
 /// A container's addresses are its own, and change when it is created again.

@@ -14,6 +14,7 @@ pub mod receipt;
 pub mod removal;
 pub mod restore;
 pub mod shared;
+pub mod standby;
 mod upgraded;
 mod without_effect;
 mod workers;

@@ -175,8 +175,8 @@ pub struct Recovery {
     /// With --from-backup: follow this timeline [default: the one that was current at the target time, or the newest].
     #[arg(long, value_name = "N", requires = "from_backup", value_parser = clap::value_parser!(u32).range(1..), help_heading = "Backup options")]
     pub target_timeline: Option<Timeline>,
-    /// With --from-backup: do not ask for confirmation, even if WAL is missing.
-    #[arg(short = 'y', long, requires = "from_backup", help_heading = "Backup options")]
+    /// Do not ask for confirmation, even if WAL is missing.
+    #[arg(short = 'y', long, help_heading = "Backup options")]
     pub yes: bool,
 }
 

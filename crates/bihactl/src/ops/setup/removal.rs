@@ -49,13 +49,23 @@ pub fn out_of_copy(
     server: &LocalServer,
     hba_file: PathBuf,
 ) -> Result<()> {
+    files::empty(&keeping_files(procedure, dir, server, hba_file)?, true)
+}
+
+/// Removes biha from a stopped server, and returns the directory that has biha's files.
+pub fn keeping_files(
+    procedure: Procedure,
+    dir: &DataDir,
+    server: &LocalServer,
+    hba_file: PathBuf,
+) -> Result<PathBuf> {
     let aside = files::free_name(&dir.file(KEPT_DIRECTORY));
     let leaving = Leaving { dir: dir.clone(), server: server.clone(), hba_file, writable: true };
     let mut undo = Undo::default();
     leaving.keep_unread_parameters(&mut undo)?;
     leaving.edit(procedure, &aside, &mut undo)?;
     undo.disarm();
-    files::empty(&aside, true)
+    Ok(aside)
 }
 
 impl Leaving {

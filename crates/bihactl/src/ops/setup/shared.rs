@@ -70,7 +70,12 @@ pub fn biha_port(node: &NodeOptions, port: u16) -> Result<u16> {
 /// Log file of a server that is started: as given, or beside the data directory, or in it where nothing can be made
 /// beside it.
 pub fn log_file(node: &NodeOptions, pgdata: &Path) -> PathBuf {
-    node.log.clone().or_else(|| DebianCluster::of(pgdata).map(|cluster| cluster.log())).unwrap_or_else(|| {
+    node.log.clone().unwrap_or_else(|| default_log_file(pgdata))
+}
+
+/// [`log_file`] without an option.
+pub fn default_log_file(pgdata: &Path) -> PathBuf {
+    DebianCluster::of(pgdata).map(|cluster| cluster.log()).unwrap_or_else(|| {
         // A slash at the end is not part of the name.
         let pgdata = pgdata.components().as_path();
         let mut name = pgdata.as_os_str().to_owned();

@@ -112,12 +112,18 @@ impl Parameters {
     pub fn without_passwords(&self, omitted: &[&str]) -> Option<String> {
         let is_secret =
             |keyword: &str| ["password", "_secret", "_key"].iter().any(|end| keyword.ends_with(end));
-        let others =
-            self.0.iter().filter(|(keyword, _)| !is_secret(keyword) && !omitted.contains(&keyword.as_str()));
-        let others: Vec<_> = others
-            .map(|(keyword, value)| format!("{keyword}={}", biha_core::quote_conninfo_value(value)))
-            .collect();
-        (others.len() < self.0.len()).then(|| others.join(" "))
+        let mut others = self.clone();
+        others.0.retain(|keyword, _| !is_secret(keyword) && !omitted.contains(&keyword.as_str()));
+        (others.0.len() < self.0.len()).then(|| others.to_conninfo())
+    }
+
+    /// The connection string in keyword/value form.
+    pub fn to_conninfo(&self) -> String {
+        let pairs = self
+            .0
+            .iter()
+            .map(|(keyword, value)| format!("{keyword}={}", biha_core::quote_conninfo_value(value)));
+        Vec::from_iter(pairs).join(" ")
     }
 
     /// Sets a parameter unless it is set already.

@@ -5,13 +5,14 @@ use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::process;
+use biha_cluster_tests::run::output;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
 use rustix::process::Signal;
 
 use super::{DISCARDED, Mistake, RESTORED, ROWS, expect_rows, expect_status, restore_lines};
 use crate::archive::Archive;
-use crate::common::LONG_ENOUGH;
+use crate::common::{LONG_ENOUGH, bihactl_for};
 use crate::point_in_time::{archive_all, archiving};
 
 /// The pause points of bihactl and of the leader's server, in their order.
@@ -249,17 +250,16 @@ fn a_restore_that_the_cluster_has_given_up_is_no_success() {
         let mistake = Mistake::make(cluster)?;
         let leader = cluster.settle()?;
         let followers = cluster.others(leader.id);
-        let (staged, point) = (PausePoint::arm(leader, "restore_staged")?, PausePoint::arm(leader, "restore_installed")?);
+        // The first follower is held before its rewind, and the second one waits for its turn.
+        let rewind = PausePoint::arm(followers[0], "rewind-prepared")?;
+        let point = PausePoint::arm(leader, "restore_installed")?;
         let command = mistake.start(cluster, leader)?;
-        let bihactl = staged.reached()?;
-        // A paused follower is not repaired, and so keeps the discarded history.
-        followers.iter().try_for_each(|node| node.query("SELECT pg_wal_replay_pause()").map(drop))?;
-        process::signal(bihactl, Signal::CONT)?;
-        point.reached()?;
+        let (bihactl, rewinding) = (point.reached()?, rewind.reached()?);
         leader.kill_all()?;
-        followers.iter().try_for_each(|node| node.query("SELECT pg_wal_replay_resume()").map(drop))?;
+        process::signal(rewinding, Signal::CONT)?;
         wait_until("the operator's choice", LONG_ENOUGH, || {
-            followers[0].biha("SELECT biha.accept_loss('the host has burned')").ok();
+            let force = ["switchover", "--force", "--reason", "the host has burned", "--timeout=5"];
+            output(&mut bihactl_for(cluster, followers[1], &force))?;
             cluster.leader_among(&followers)
         })?;
         leader.start()?;

@@ -11,8 +11,10 @@ use clap::Args;
 
 use self::state::State;
 use crate::connect::{self, Connect};
+use crate::datadir::DataDir;
 use crate::hint::bihactl;
 use crate::ops::settle;
+use crate::ops::setup::standby::progress::{self, DEFAULT_MAX_LAG};
 use crate::outcome::{Advice, failed, refused};
 use crate::sql::Login;
 use crate::{datadir, directory_state, interrupt, ui};
@@ -47,6 +49,14 @@ pub struct Status {
 
 /// Shows the state once, after the cluster has settled, or until interrupted.
 pub fn run(args: &Status) -> Result<()> {
+    if let Some(pgdata) = args.connect.pgdata.as_deref().filter(|_| args.connect.host.is_none())
+        && DataDir::probe(pgdata).is_ok_and(|dir| dir.standby && !dir.biha && dir.running.is_some())
+    {
+        if args.watch.is_some() || args.wait.is_some() {
+            return Err(refused("this server is a standby without biha, so --watch and --wait do not apply"));
+        }
+        return progress::check(pgdata, None, args.connect.username.as_deref(), DEFAULT_MAX_LAG, args.json);
+    }
     let login = connect::login(&args.connect)?;
     let Some(seconds) = args.watch else {
         if args.connect.host.is_none() && args.connect.pgdata.as_deref().is_some_and(directory_state::is_off)

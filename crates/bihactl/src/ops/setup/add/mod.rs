@@ -298,6 +298,7 @@ fn join(args: &AddOptions, local: LocalNode, magic: Magic, cluster: JoinedCluste
     };
     if args.convert_standby {
         additions.extend(remove_recovery_signal(&dir));
+        additions.push(crate::ops::setup::standby::resumption_of_archiving());
     }
     let copies_follower = |step: &Step| matches!(step, Step::BaseBackup(copy) if copy.follower.is_some());
     if (args.is_restored || steps.iter().any(copies_follower))

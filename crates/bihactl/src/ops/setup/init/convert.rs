@@ -9,7 +9,7 @@ use super::create::{FirstNode, create};
 use super::options::{InitOptions, node_spec, wanted_settings};
 use crate::checks::{self, Findings, configuration};
 use crate::conf::{BihaConf, STANDBY_LIMITS};
-use crate::datadir::{Control, DataDir, Running, control};
+use crate::datadir::{Control, DataDir, Running, State, control};
 use crate::local_server::LocalServer;
 use crate::ops::setup::patroni::Patroni;
 use crate::ops::setup::{addresses, shared, upgraded, workers};
@@ -81,6 +81,7 @@ pub(super) fn run(
             }
             let mut additions = upgraded::additions(&args.node, args.chooses_durability());
             additions.push(crate::ops::setup::former_rules::adoption());
+            additions.push(crate::ops::setup::standby::resumption_of_archiving());
             additions
         }
     };
@@ -97,6 +98,25 @@ pub(super) fn run(
         start_hint,
     };
     create(args, first, &plan::convert(dir.running.is_some(), finish))
+}
+
+/// The checks that can be made while the server is still a running standby, so that a mistake does not prolong the pause of a promotion.
+pub(super) fn check_standby(
+    args: &InitOptions,
+    dir: &DataDir,
+    server: LocalServer,
+    running: &Running,
+) -> Result<()> {
+    let mut existing = inspect_running(superuser(args, running)?, dir, server)?;
+    (existing.standby, existing.control.state) = (false, State::Primary);
+    let mut findings = Findings::default();
+    let args = &InitOptions { is_copy: true, ..args.clone() };
+    check_configuration(&mut findings, args, dir, &existing, &dir.file(existing.settings.get("hba_file")));
+    let node = node_spec(args, args.node.server_port(Some(existing.port))?)?;
+    check_ports(&mut findings, args, dir, &node);
+    findings.report()?;
+    let conf = first_node(&existing.settings, existing.control.checksums, &wanted_settings(args, &node));
+    steps::try_start(&existing.server, &existing.settings, &conf)
 }
 
 /// Each standby gets a slot in addition to its former slot. The limit could not be raised later, because two nodes cannot restart in turn.

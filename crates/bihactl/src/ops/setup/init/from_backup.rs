@@ -9,13 +9,25 @@ use crate::checks::{self, Findings};
 use crate::local_server::LocalServer;
 use crate::node_files::NodeFiles;
 use crate::ops::setup::restore::{Purpose, Restoration};
-use crate::ops::setup::{former_config, shared};
+use crate::ops::setup::{former_config, shared, standby};
 use crate::sql::os_user;
+use crate::steps::restore_mark::Mark;
 use crate::ui;
 
 pub(super) fn run(args: &InitOptions) -> Result<()> {
+    let restoration = restoration(args, args.force);
+    restoration.check_directory()?;
+    check_ports(args)?;
+    if args.node.dry_run {
+        return restoration.show();
+    }
+    let former = restoration.restore_and_recover()?;
+    convert_recovered(args, &former).inspect_err(|_| restoration.note_copy())
+}
+
+pub(super) fn restoration(args: &InitOptions, force: bool) -> Restoration<'_> {
     let node = &args.node;
-    let restoration = Restoration {
+    Restoration {
         pgdata: &node.pgdata,
         config_file: node.config_file.as_deref(),
         bindir: node.bindir.as_deref(),
@@ -23,16 +35,16 @@ pub(super) fn run(args: &InitOptions) -> Result<()> {
         timeout: shared::timeout(node),
         recovery: &args.recovery,
         fallback_restore_command: None,
-        purpose: Purpose::Cluster { force: args.force },
-    };
-    restoration.check_directory()?;
-    check_ports(args)?;
-    if node.dry_run {
-        return restoration.show();
+        purpose: Purpose::Cluster { force },
     }
-    let former = restoration.restore_and_recover()?;
+}
 
+/// Makes the recovered server the first node of a cluster that has the settings of the `former` cluster.
+pub(super) fn convert_recovered(args: &InitOptions, former: &Mark) -> Result<()> {
+    let node = &args.node;
     let (dir, server) = shared::probe(node)?;
+    // The conversion itself writes WAL that the archive needs.
+    standby::resume_archiving(&dir, &server)?;
     let mut findings = Findings::default();
     let keeps_durability = !args.chooses_durability();
     let args = match &former.config {
@@ -43,9 +55,9 @@ pub(super) fn run(args: &InitOptions) -> Result<()> {
         &InitOptions { is_copy: true, original_addresses: former.inherited.listen_addresses.clone(), ..args };
     let external_config = server.has_external_config().then(|| server.config_file.clone());
     former.inherited.tell(args.node.successor(), &[]);
-    convert::run(args, &dir, server, findings, None).inspect_err(|_| restoration.note_copy())?;
+    convert::run(args, &dir, server, findings, None)?;
 
-    if let Some(file) = external_config {
+    if let Some(file) = external_config.filter(|_| !args.promote) {
         ui::warn(
             &format!(
                 "\"{}\" is outside of the data directory, so the backup has not restored it",

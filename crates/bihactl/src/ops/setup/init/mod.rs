@@ -1,7 +1,7 @@
 //! Creates the first node of a cluster, for `bihactl init`, `clone` and `run`.
 //!
 //! The server comes from one of three sources: initdb (`new_server.rs`), an existing server (`convert.rs`), or a backup
-//! (`from_backup.rs`). Each source goes through the same stages:
+//! (`from_backup.rs`). A standby is promoted like a backup (`promotion.rs`). Each source goes through the same stages:
 //!
 //! 1. **Check.** The checks add their errors and warnings to [`Findings`], so that the operator sees many at once. `Findings::report`
 //!    ends the command if there is an error. Before that, the command only finishes the work of an interrupted run, and restores a
@@ -20,6 +20,7 @@ mod create;
 mod from_backup;
 mod new_server;
 mod options;
+mod promotion;
 
 use std::rc::Rc;
 
@@ -62,6 +63,9 @@ pub fn run(args: &InitOptions) -> Result<()> {
     if args.recovery.backup.from_backup.is_some() {
         findings.report()?;
         from_backup::run(&args)
+    } else if args.promote {
+        findings.report()?;
+        promotion::run(&args, &dir, &server)
     } else if args.convert {
         convert::run(&args, &dir, server, findings, patroni.as_ref())
     } else {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use biha_core::{Level, Mode, NodeId, Settings, WhenUnavailable};
-use clap::Args;
+use clap::{ArgGroup, Args};
 
 use crate::checks::Findings;
 use crate::hint::{self, Placeholder};
@@ -22,6 +22,8 @@ const STRICT: i32 = -1;
 
 /// How the first node is created. The doc comments of the fields are help texts.
 #[derive(Clone, Debug, Args)]
+#[command(group(ArgGroup::new("takeover").args(["from_patroni", "promote"])))]
+#[command(group(ArgGroup::new("replays").args(["from_backup", "promote"])))]
 pub struct InitOptions {
     /// Options that every node has.
     #[command(flatten)]
@@ -35,8 +37,11 @@ pub struct InitOptions {
     /// With --convert: take the running primary over from a paused Patroni that runs with this file or directory.
     #[arg(long, value_name = "FILE", requires = "convert", conflicts_with_all = ["no_restart", "username", "sync_standbys", "sync_standbys_min"], help_heading = "Conversion options")]
     pub from_patroni: Option<PathBuf>,
-    /// With --from-patroni: convert despite the difference that a refusal has named so. Can be repeated.
-    #[arg(long, value_name = "NAME", requires = "from_patroni", help_heading = "Conversion options")]
+    /// With --convert: promote the running standby in the data directory, as soon as its source is demoted.
+    #[arg(long, requires = "convert", conflicts_with_all = ["no_restart", "conninfo"], help_heading = "Conversion options")]
+    pub promote: bool,
+    /// With --from-patroni or --promote: continue despite what a refusal has named so. Can be repeated.
+    #[arg(long, value_name = "NAME", requires = "takeover", help_heading = "Conversion options")]
     pub accept: Vec<String>,
     /// If the data directory already is this node, succeed and only output the magic string again.
     #[arg(long)]
@@ -44,8 +49,9 @@ pub struct InitOptions {
     /// The backup from which a lost cluster is rebuilt.
     #[command(flatten)]
     pub recovery: Recovery,
-    /// With --from-backup: continue although a server answers at a former member's address.
-    #[arg(long, requires = "from_backup", help_heading = "Backup options")]
+    /// With --from-backup: continue although a server answers at a former member's address. With --promote: the source is lost, with
+    /// the WAL that is not archived.
+    #[arg(long, requires = "replays", help_heading = "Backup options")]
     pub force: bool,
     /// With --convert: superuser connection string for the running server [default: the operating system user on the
     /// local socket].
@@ -126,6 +132,7 @@ impl InitOptions {
             biha_node_id: DEFAULT_NODE_ID,
             convert: true,
             from_patroni: None,
+            promote: false,
             accept: Vec::new(),
             if_not_exists: false,
             recovery: Recovery::default(),

@@ -51,6 +51,10 @@ impl Restoration<'_> {
             }
             return findings.report().map(|()| None);
         };
+        if mark.promotion.is_some() {
+            return Err(refused(format!("\"{path}\" holds a standby whose promotion is unfinished"))
+                .hint("Repeat the promotion, or name another directory."));
+        }
         if dir.running.is_some() {
             return Err(
                 refused(format!("a server runs in \"{path}\"")).hint("Stop it, or name another directory.")

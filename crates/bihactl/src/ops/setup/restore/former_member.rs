@@ -31,7 +31,9 @@ impl Restoration<'_> {
     pub(super) fn remove_biha(&self, mark: &mut Mark) -> Result<(DataDir, LocalServer)> {
         let (dir, server) = self.probe()?;
         match self.purpose {
-            Purpose::Cluster { .. } | Purpose::Standalone => make_config_files(&dir, &server, &self.user)?,
+            Purpose::Cluster { .. } | Purpose::OtherSite | Purpose::Standalone => {
+                make_config_files(&dir, &server, &self.user)?
+            }
             // A new node gets the leader's files, and a restore in place keeps the node's files.
             Purpose::Standby | Purpose::Rehearsal | Purpose::InPlace { .. } => {
                 make_temporary_config_files(&dir, &server, &self.user)?;
@@ -39,12 +41,16 @@ impl Restoration<'_> {
         }
         confinement::require_own_directory(&server)?;
         // A standby that follows the cluster without biha still describes that cluster.
-        let former =
-            if dir.biha { Some(dir.path.clone()) } else { removal::kept_files(&dir).filter(|_| dir.standby) };
+        let former = if dir.biha {
+            Some(dir.path.clone())
+        } else {
+            removal::kept_files(&dir).filter(|_| dir.standby || mark.promotion.is_some())
+        };
         if let Some(former) = former {
             former_doubt::warn(&former);
             let node_files = NodeFiles::read(&former);
-            if self.purpose == (Purpose::Cluster { force: false }) {
+            // A promotion has made its own inquiry.
+            if self.purpose == (Purpose::Cluster { force: false }) && mark.promotion.is_none() {
                 refuse_running_cluster(node_files.as_ref())?;
             }
             if let Some(node_files) = node_files {
@@ -57,7 +63,12 @@ impl Restoration<'_> {
         if dir.biha {
             let hba_file = self.hba_file_to_edit(&dir, &server)?;
             self.keep_certificate(&dir, &server)?;
-            removal::out_of_copy(Procedure::Restore, &dir, &server, hba_file)?;
+            match self.purpose {
+                Purpose::OtherSite => {
+                    removal::keeping_files(Procedure::Restore, &dir, &server, hba_file).map(drop)?
+                }
+                _ => removal::out_of_copy(Procedure::Restore, &dir, &server, hba_file)?,
+            }
         }
         // A copy of a server's files has its slots, which are of no use here, and with which it may not start.
         if matches!(self.purpose, Purpose::Rehearsal | Purpose::InPlace { .. }) {
@@ -78,7 +89,11 @@ impl Restoration<'_> {
 
     /// A new member gets a new certificate. A standalone server needs the old certificate for the same rules in pg_hba.conf.
     fn keep_certificate(&self, dir: &DataDir, server: &LocalServer) -> Result<()> {
-        let tls = if self.purpose.is_beside_members() { Tls::decide(server) } else { Tls::Unchanged };
+        let tls = if self.purpose.is_beside_members() || self.purpose == Purpose::OtherSite {
+            Tls::decide(server)
+        } else {
+            Tls::Unchanged
+        };
         // A restore in place installs none of these files.
         if !matches!(self.purpose, Purpose::InPlace { .. }) {
             tls.announce(server);

@@ -37,7 +37,7 @@ pub fn adapt(dir: &DataDir, server: &LocalServer, purpose: Purpose) -> Result<()
         let others = Vec::from_iter(MODEST.into_iter().filter(|(other, _)| *other != name));
         let Some(errors) = start_errors(server, &others) else { continue };
         write_settings(dir, &[(name, value.to_owned())])?;
-        if matches!(purpose, Purpose::Cluster { .. } | Purpose::Standalone) {
+        if matches!(purpose, Purpose::Cluster { .. } | Purpose::OtherSite | Purpose::Standalone) {
             ui::warn(
                 &format!(
                     "{name} is set to {value}, because the backup's value does not work on this host:\n{errors}"

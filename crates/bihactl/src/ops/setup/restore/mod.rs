@@ -37,6 +37,7 @@ use biha_io::database_copies::DatabaseCopies;
 use biha_io::secret_text::SecretText;
 
 pub use self::copy::run_backup_command;
+pub use self::host::with_own_directory;
 pub use self::position::{RecoveredPosition, duration};
 use self::server_files::OWNER_ONLY;
 pub use self::server_files::{
@@ -61,6 +62,8 @@ pub enum Purpose {
     Cluster { force: bool },
     /// The server becomes a further node of the cluster from which the backup was made.
     Standby,
+    /// The server becomes a standby without biha at another site.
+    OtherSite,
     /// The server runs beside the cluster, for point-in-time recovery.
     Standalone,
     /// The server is compared with the cluster, and deleted.
@@ -142,7 +145,7 @@ impl Restoration<'_> {
 
     /// Prints that a later run need not restore the backup again, if that is so.
     pub fn note_copy(&self) {
-        if Mark::read(self.pgdata).is_ok_and(|mark| mark.is_some()) {
+        if Mark::read(self.pgdata).is_ok_and(|mark| mark.is_some_and(|mark| mark.promotion.is_none())) {
             ui::note(&format!(
                 "the restored copy stays in \"{}\": a command with the same backup and target resumes from it, and another command replaces it",
                 self.pgdata.display()
@@ -166,6 +169,19 @@ impl Restoration<'_> {
         let mut mark = self.copy()?;
         check_copy().inspect_err(|_| self.note_copy())?;
         self.replay_as_standby(&mut mark).inspect_err(|_| self.note_copy())
+    }
+
+    /// Restores the backup, and leaves a stopped server without biha that has not replayed any WAL.
+    pub fn restore_for_other_site(&self) -> Result<(DataDir, LocalServer)> {
+        let mut mark = self.copy()?;
+        let (dir, server) = self.remove_biha(&mut mark).inspect_err(|_| self.note_copy())?;
+        remove_settings(&dir, &RECOVERY_TARGETS)?;
+        Ok((dir, server))
+    }
+
+    /// Promotes the stopped standby in the directory, after it has replayed the rest of the archive. The mark must have its [`Mark::promotion`].
+    pub fn promote_standby(&self, mark: Mark) -> Result<Mark> {
+        self.recover(mark)
     }
 
     fn check_system(&self) -> Result<()> {
@@ -207,13 +223,16 @@ impl Restoration<'_> {
     ) -> Result<()> {
         self.clean_up(dir, server, reached.timeline)?;
         if let Some(missing) = reached.missing {
-            self.confirm_risk(
-                &missing,
-                failure!("the restored server stays in \"{}\"", dir.path.display()).hint(format!(
-                    "If more WAL becomes available: delete \"{}\" and repeat the command.",
-                    dir.path.display()
-                )),
-            )?;
+            let path = dir.path.display();
+            // A standby may have WAL that exists nowhere else.
+            let hint = match mark.promotion {
+                Some(_) => {
+                    "Keep that directory. If more WAL becomes available, restore a backup into another one."
+                        .to_owned()
+                }
+                None => format!("If more WAL becomes available: delete \"{path}\" and repeat the command."),
+            };
+            self.confirm_risk(&missing, failure!("the restored server stays in \"{path}\"").hint(hint))?;
         }
         mark.unchecked = None;
         mark.write(&dir.path)
@@ -249,7 +268,7 @@ impl Restoration<'_> {
             Purpose::InPlace { .. } => {
                 return Err(refused(Diagnostic { message: text.to_owned(), ..otherwise.into() }));
             }
-            Purpose::Cluster { .. } | Purpose::Standby | Purpose::Standalone => {}
+            Purpose::Cluster { .. } | Purpose::Standby | Purpose::OtherSite | Purpose::Standalone => {}
         }
         ui::warn(text, "");
         if self.recovery.yes { Ok(()) } else { prompt::confirm(otherwise) }

@@ -8,7 +8,7 @@ use super::server_files::OWNER_ONLY;
 use super::{Purpose, Restoration};
 use crate::local_server::LocalServer;
 use crate::outcome::{Advice, refused};
-use crate::steps::restore_mark::Mark;
+use crate::steps::restore_mark::{Mark, Promotion};
 use crate::wal::archive::Archive;
 use crate::wal::backup;
 use crate::wal::plan::{self, Backup, Branch, Goal, Plan, Refusal};
@@ -19,6 +19,9 @@ use crate::wal::target_time::TimeSettings;
 use crate::wal::timeline::HistoryFiles;
 use crate::wal::times::{self, UtcTime};
 use crate::{files, ui};
+
+/// So many numbers are left to a lost site, which may elect further leaders and archive their timelines.
+const LOST_SITES_TIMELINES: Timeline = 32;
 
 impl Restoration<'_> {
     /// Chooses the timeline and the target that PostgreSQL gets, or refuses a backup that does not lead to the operator's target.
@@ -46,8 +49,21 @@ impl Restoration<'_> {
             false => Some(backup::contents(server, archive, end, matches!(goal, Goal::Time { .. }))?),
         };
         let backup = Backup { end, contents };
-        let (named, histories) = self.read_histories(server, end.timeline, archive)?;
+        let (mut named, mut histories) = self.read_histories(server, end.timeline, archive)?;
+        if mark.promotion.is_some() {
+            add_streamed_histories(server, end.timeline, &mut histories)?;
+        }
         let branches = histories.branches();
+        if mark.promotion == Some(Promotion::Planned) {
+            if let Some(later) = branches.iter().find(|branch| branch.contains(end)) {
+                return Err(refused(format!(
+                    "another server has been promoted since the demotion, and has opened timeline {}",
+                    later.number()
+                ))
+                .hint("Start this standby again, so that it follows that server."));
+            }
+            named = Some(end.timeline);
+        }
 
         let size = server.control_data()?.segment_size()?;
         let first_time = |from| times::first_time(&server.tools, archive, size, from);
@@ -72,7 +88,7 @@ impl Restoration<'_> {
             ));
         }
         confine_to(plan.timeline, &branches, server, archive)?;
-        self.reserve_timelines(server, plan.timeline, &histories)?;
+        self.reserve_timelines(server, plan.timeline, &histories, mark)?;
 
         let boundary = match goal {
             Goal::Time { time, is_exclusive } => Boundary::Time { time, is_exclusive },
@@ -139,8 +155,12 @@ impl Restoration<'_> {
         server: &LocalServer,
         chosen: Timeline,
         histories: &HistoryFiles,
+        mark: &Mark,
     ) -> Result<()> {
         let mut last = histories.highest().unwrap_or(chosen);
+        if matches!(mark.promotion, Some(Promotion::Forced | Promotion::WithoutArchive)) && !mark.begun {
+            last += LOST_SITES_TIMELINES;
+        }
         if let Purpose::InPlace { lowest_timeline, .. } = self.purpose {
             last = last.max(lowest_timeline - 1);
         }
@@ -153,6 +173,20 @@ impl Restoration<'_> {
         }
         Ok(())
     }
+}
+
+/// A standby may have received later timelines than the archive has, and than it has replayed.
+fn add_streamed_histories(server: &LocalServer, own: Timeline, histories: &mut HistoryFiles) -> Result<()> {
+    let wal = server.pgdata.join("pg_wal");
+    for name in biha_io::files::entries(&wal)? {
+        if let Some(number) =
+            name.to_str().and_then(history::timeline_of_history_file).filter(|number| *number > own)
+        {
+            let text = files::read_text(&wal.join(name))?.unwrap_or_default();
+            histories.texts.entry(number).or_insert(text);
+        }
+    }
+    Ok(())
 }
 
 /// Keeps the recovery from replaying WAL that the history of this timeline has left.

@@ -14,7 +14,6 @@ use crate::sql::{server_error, superuser_session};
 use crate::wal::archive::Archive;
 use crate::wal::records::ArchivedWal;
 use crate::wal::target::{Point, Target};
-use crate::wal::timeline::later_segments;
 use crate::{files, report, ui};
 
 /// Where a recovery has ended.
@@ -106,7 +105,7 @@ pub(super) fn find_gap(
     archive: &Archive,
 ) -> Result<Option<String>> {
     let at = reached.fork.lsn;
-    let later = later_segments(wanted, reached.read_up_to, reached.segment_size);
+    let later = history::later_segments(wanted, reached.read_up_to, reached.segment_size);
     let found = archive.find(&later)?;
     Ok(found.map(|name| {
         format!("WAL is missing in the archive: recovery has ended at {at}, but there is {name}, too")

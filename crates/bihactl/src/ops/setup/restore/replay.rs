@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail};
 use biha_core::confinement::NewTablespaces;
 use biha_core::wal::RecoveryStart;
-use biha_core::{Diagnostic, Lsn, Timeline};
+use biha_core::{Diagnostic, Lsn, Position, Timeline};
 use biha_io::database_copies::DatabaseCopies;
 
 use super::position::{RecoveredPosition, find_gap, has_grown, read_history};
@@ -16,11 +16,12 @@ use crate::local_server::temporary::{PrivateServer, RecoveryEnd};
 use crate::message_texts::server as logged;
 use crate::outcome::{Advice, refused};
 use crate::sql::{Login, LossyText, parameters, superuser_session};
-use crate::steps::restore_mark::{Mark, UncheckedRecovery};
+use crate::steps::restore_mark::{Mark, Promotion, UncheckedRecovery};
 use crate::wal::archive::Archive;
 use crate::wal::last_record;
 use crate::wal::records::ArchivedWal;
 use crate::wal::target::{self, Target};
+use crate::wal::timeline::witnesses;
 use crate::{files, hint, ui};
 
 const NEVER: &str = "9999-12-31 00:00:00+00";
@@ -34,7 +35,7 @@ impl Restoration<'_> {
         mark: &mut Mark,
     ) -> Result<RecoveredPosition> {
         let start = recovery_start(dir, server)?;
-        let mut archive = self.open_archive(dir, server, &start.segment)?;
+        let mut archive = self.open_archive(dir, server, mark, &start.segment)?;
         let (plan, mut target) = self.plan(server, &start, &mut archive, mark)?;
         let timeline = plan.timeline;
         set_signal(dir, "recovery.signal")?;
@@ -101,7 +102,7 @@ impl Restoration<'_> {
         mark: &mut Mark,
         first_segment: &str,
     ) -> Result<RecoveredPosition> {
-        let archive = self.open_archive(dir, server, first_segment)?;
+        let archive = self.open_archive(dir, server, mark, first_segment)?;
         // Nothing is left to replay, but the server needs the isolation of a recovery: its archive_command is that of a member.
         let private = match PrivateServer::recover(
             server,
@@ -195,7 +196,7 @@ impl Restoration<'_> {
                 Ok(())
             }
             Purpose::Cluster { .. } => warn_of_logical_replication(&login),
-            Purpose::Standby | Purpose::Rehearsal | Purpose::InPlace { .. } => Ok(()),
+            Purpose::Standby | Purpose::OtherSite | Purpose::Rehearsal | Purpose::InPlace { .. } => Ok(()),
         }
     }
 
@@ -203,7 +204,7 @@ impl Restoration<'_> {
     pub(super) fn replay_as_standby(&self, mark: &mut Mark) -> Result<Lsn> {
         let (dir, server) = self.remove_biha(mark)?;
         let start = recovery_start(&dir, &server)?;
-        let mut archive = self.open_archive(&dir, &server, &start.segment)?;
+        let mut archive = self.open_archive(&dir, &server, mark, &start.segment)?;
         let timeline = self.newest_descendant(&server, &start, &mut archive)?;
         set_signal(&dir, "recovery.signal")?;
         ui::say(&format!("applying the archive's WAL on timeline {timeline}"));
@@ -277,7 +278,13 @@ impl Restoration<'_> {
 
     /// Opens the archive with the operator's or the copy's `restore_command`. If the archive lacks the backup's first segment, the operator
     /// must confirm.
-    fn open_archive(&self, dir: &DataDir, server: &LocalServer, first_segment: &str) -> Result<Archive> {
+    fn open_archive(
+        &self,
+        dir: &DataDir,
+        server: &LocalServer,
+        mark: &Mark,
+        first_segment: &str,
+    ) -> Result<Archive> {
         let mut given = self.recovery.backup.restore_command.as_ref();
         if given.is_none() && server.setting("restore_command")?.is_empty() {
             given = self.fallback_restore_command.as_ref();
@@ -290,11 +297,21 @@ impl Restoration<'_> {
             write_settings(dir, &[("restore_command", own.clone())])?;
             command = own;
         }
+        if mark.promotion == Some(Promotion::WithoutArchive) {
+            return Archive::new("", &dir.path, first_segment);
+        }
         let archive = Archive::new(&command, &dir.path, first_segment)?.with_timeout(self.timeout);
         // If the leader changed within that segment, the next timeline repeats it, and the promotion has archived it as partial.
-        let first_segments = [first_segment.to_owned(), format!("{}.partial", first_segment)];
-        if self.purpose == Purpose::Standby {
-            // The leader may have the missing WAL. The request only gives the archive a known file, with which later failures can be told
+        let mut first_segments = vec![first_segment.to_owned(), format!("{}.partial", first_segment)];
+        if mark.promotion.is_some() {
+            // A standby may have streamed more than the archive has.
+            let size = server.control_data()?.segment_size()?;
+            let first = size.parse(first_segment).context("invalid name of a WAL segment")?;
+            first_segments
+                .extend(witnesses(Position { timeline: first.timeline, lsn: size.end(first.number) }, size));
+        }
+        if self.purpose == Purpose::Standby || mark.promotion == Some(Promotion::Planned) {
+            // The missing WAL comes from elsewhere. The request only gives the archive a known file, with which later failures can be told
             // from missing files.
             archive.find(&first_segments)?;
             return Ok(archive);
