@@ -48,11 +48,12 @@ const READING: [&str; 32] = [
     "topology",
 ];
 /// Functions without arguments that change something, show what is not for everybody, or give the servers work.
-const WITHOUT_ARGUMENTS: [&str; 20] = [
+const WITHOUT_ARGUMENTS: [&str; 21] = [
     "acknowledge_lost_commits",
     "check_archive_command",
     "check_logins",
     "check_parameters",
+    "check_restore_command",
     "check_service",
     "check_start",
     "client_rule_lines",
