@@ -27,7 +27,7 @@ use crate::steps::restore_mark::{Mark, Promotion};
 use crate::{interrupt, prompt, report, ui};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How often the waiting standby is made to look for more WAL. By itself it would do so every 5 seconds.
+/// How often the waiting standby is made to look for more WAL. Its own interval is 5 seconds.
 const WAKE_INTERVAL: Duration = Duration::from_millis(500);
 const LOGICAL_SLOTS: &str = "SELECT slot_name::text FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary ORDER BY 1";
 const CHANGED_COLLATIONS: &str = "\
