@@ -73,10 +73,9 @@ impl Tools {
             return Tools::at(bindir);
         }
         let fits = |tools: &Tools| version.is_none_or(|version| tools.version == version);
-        let mut found: Vec<Tools> = candidates().iter().filter_map(|dir| Tools::at(dir).ok()).collect();
-        found.retain(fits);
-        if let Some(known) = found.iter().position(|tools| VERSIONS.contains(&tools.version)) {
-            return Ok(found.swap_remove(known));
+        let mut found = candidates().into_iter().filter_map(|dir| Tools::at(&dir).ok());
+        if let Some(tools) = found.find(|tools| fits(tools) && VERSIONS.contains(&tools.version)) {
+            return Ok(tools);
         }
         match version {
             Some(version) => {

@@ -23,7 +23,7 @@ pub use kept::{bytes_line, copy_setting, forget_setting, keep_setting, replace_s
 pub use libraries::{items, lists_biha, with_biha_first, without_biha};
 pub use parameters::{Change, NodeValue, Parameters, RULE_FILES, Role};
 pub use per_node::is_per_node;
-pub use sources::{Source, hba_rules, rule_lines, sources};
+pub use sources::{Source, hba_rules, rule_lines, source_texts, sources};
 
 /// Settings that ask for a recovery up to a certain point. biha does nothing on a server that has one of them.
 pub const RECOVERY_TARGETS: [&str; 5] = [

@@ -38,6 +38,19 @@ pub fn sources(config_file: &Path, pgdata: &Path) -> Vec<Source> {
     found
 }
 
+/// The content of each file that [`sources`] reads.
+pub fn source_texts(config_file: &Path, pgdata: &Path) -> Vec<Vec<u8>> {
+    let parse: Parser<Vec<u8>> = |file, text| {
+        let includes = parse_settings(file, text).into_iter().filter_map(|line| match line {
+            Line::File(file) => Some(Line::File(file)),
+            Line::Directory(directory) => Some(Line::Directory(directory)),
+            Line::Entry(_) => None,
+        });
+        includes.chain([Line::Entry(text.to_vec())]).collect()
+    };
+    [entries(config_file, parse), entries(&pgdata.join("postgresql.auto.conf"), parse)].concat()
+}
+
 /// The lines of a pg_hba.conf and of the files that it includes, without blank lines and comments.
 pub fn hba_rules(file: &Path) -> Vec<String> {
     entries(file, parse_rules)

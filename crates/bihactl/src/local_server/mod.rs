@@ -6,6 +6,7 @@ pub mod control;
 pub mod debian;
 pub mod progress;
 pub mod service;
+mod setting_values;
 pub mod temporary;
 mod user_objects;
 
@@ -13,7 +14,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use biha_pgdata::ControlData;
 
 use self::debian::DebianCluster;
@@ -96,14 +97,6 @@ impl LocalServer {
         command.arg("-D").arg(&self.pgdata).args(self.options());
         command.arg("-c").arg(OsStr::from_bytes(&[name.as_bytes(), b"=", value].concat()));
         run(command.args(["-C", shown]), Show::Failure)
-    }
-
-    /// A setting as the server would read it from its files at its next start.
-    pub fn setting(&self, name: &str) -> Result<String> {
-        let mut command = self.tools.command("postgres");
-        command.arg("-D").arg(&self.pgdata).args(self.options()).args(["-C", name]);
-        let text = run(&mut command, Show::Failure);
-        Ok(text.with_context(|| format!("could not read setting \"{name}\""))?.trim_end().to_owned())
     }
 }
 
