@@ -97,7 +97,7 @@ pub fn new_directory(findings: &mut Findings, dir: &DataDir) {
             findings.error(
                 format!("\"{path}\" is a biha node already"),
                 format!(
-                    "For another node, specify another directory. To check this one: {}",
+                    "For another node, specify another directory. If it is a copy that an interrupted command has left, empty it. To check it: {}",
                     bihactl("status").on(&dir.path)
                 ),
             );

@@ -35,8 +35,14 @@ pub struct Mark {
     /// Set if the directory is no copy, but a standby that is being promoted. No command replaces such a directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promotion: Option<Promotion>,
+    /// This run has found that the archive has nothing that the standby lacks. A later run must search again.
+    #[serde(skip)]
+    pub needs_no_archive: bool,
     /// The configuration of the cluster from which it was made.
     pub config: Option<ClusterConfig>,
+    /// That configuration is the cluster's last one, and not that of a backup.
+    #[serde(default)]
+    pub is_config_current: bool,
     /// The settings in biha's files, which are gone once biha is removed from the copy.
     #[serde(flatten)]
     pub inherited: Inherited,
@@ -162,7 +168,9 @@ mod tests {
             timeline: Some(4),
             unchecked: Some(UncheckedRecovery { first_segment: "0".repeat(24), wants_all_wal: true }),
             promotion: Some(Promotion::Forced),
+            needs_no_archive: false,
             config: Some(config),
+            is_config_current: true,
             inherited: Inherited {
                 parameters: vec!["work_mem".into()],
                 dropped: vec!["biha.site".into()],

@@ -12,6 +12,8 @@ use crate::sql::Client;
 /// So many numbers may be missing in an archive one after the other. Elections that open no timeline leave numbers out, and
 /// who streams WAL fetches the newest history file only.
 const LONGEST_GAP: u32 = 64;
+/// So many numbers are left to a lost site, which may elect further leaders and archive their timelines.
+pub const LOST_SITES_TIMELINES: Timeline = 32;
 /// So many segments before the replay position are tried as proof that the archive answers.
 const WITNESSES: u64 = 8;
 

@@ -1,5 +1,7 @@
 //! The commands of docs/recover/standby-site.md lose no row, and never let two sites accept writes.
 
+mod moves;
+
 use std::fs;
 use std::process::Command;
 
@@ -103,10 +105,11 @@ fn the_page_leads_through_a_drill_a_move_the_return_and_a_takeover() {
             ensure!(written?.ends_with("off"), "the drill archives its WAL");
 
             first.query(INSERT)?;
+            first.biha("SELECT biha.set_heartbeat_max_lost(18)")?;
             expect_refusal(cluster, &far, &format!("{PROMOTE} --force"), "is a primary")?;
             type_recipe(cluster, &hosts, &recipe("standby-move"))?;
             ensure!(
-                far.value(ROWS)? == "200" && far.value("SHOW biha.heartbeat_max_lost")? == "17",
+                far.value(ROWS)? == "200" && far.value("SHOW biha.heartbeat_max_lost")? == "18",
                 "rows or settings are lost"
             );
             far.query(INSERT)?;
@@ -114,8 +117,12 @@ fn the_page_leads_through_a_drill_a_move_the_return_and_a_takeover() {
             [&first, &second].iter().try_for_each(|node| expect_rows(node, 300))?;
 
             far.query(INSERT)?;
+            far.biha("SELECT biha.set_heartbeat_max_lost(19)")?;
             type_recipe(cluster, &hosts, &recipe("standby-return"))?;
-            ensure!(first.value(ROWS)? == "400", "the return has lost rows");
+            ensure!(
+                first.value(ROWS)? == "400" && first.value("SHOW biha.heartbeat_max_lost")? == "19",
+                "the return has lost rows or settings"
+            );
             cluster.settle()?.query(INSERT)?;
             ensure!(
                 second.value("SHOW archive_mode")? == "on",
@@ -154,10 +161,17 @@ fn a_standby_of_plain_postgresql_is_promoted_only_after_the_demotion() {
             "CREATE ROLE replicator LOGIN REPLICATION; CREATE TABLE t AS SELECT generate_series(1, 100) n",
         )?;
         old.append("pg_hba.conf", "host postgres,replication replicator samenet trust\n")?;
+        // Patroni writes such a line.
+        old.append("postgresql.conf", &format!("hba_file = '{}/pg_hba.conf'\n", old.data.display()))?;
         old.query("SELECT pg_reload_conf()")?;
         let source = |node: &Node| format!("host={} port={}", node.address.host, node.address.port);
         let (_, text) = recipe("standby-streaming").commands().remove(0);
-        expect_code(cluster, &far, &text.replace("host=db1,db2", &source(&old)), 0)?;
+        let follow = text.replace("host=db1,db2", &source(&old));
+        expect_code(cluster, &far, &follow, 0)?;
+        ensure!(
+            far.value("SHOW hba_file")?.starts_with(&*far.data.to_string_lossy()),
+            "it reads the source's rules"
+        );
         wait_until("the stream", LONG_ENOUGH, || expect_code(cluster, &far, CHECK, 0))?;
 
         let briefly = format!("{PROMOTE} --timeout 1");
@@ -167,8 +181,21 @@ fn a_standby_of_plain_postgresql_is_promoted_only_after_the_demotion() {
         old.stop(StopMode::Fast)?;
         expect_refusal(cluster, &far, CHECK, "does not stream")?;
         expect_refusal(cluster, &far, &briefly, "does not answer")?;
+        // Patroni does this when it cannot reach its configuration store, and promotes the server again later.
+        fs::write(old.data.join("standby.signal"), "")?;
+        old.start()?;
+        expect_refusal(cluster, &far, &briefly, "may be a standby only for a while")?;
+        old.stop(StopMode::Fast)?;
+        fs::remove_file(old.data.join("standby.signal"))?;
         old.start()?;
         old.query(INSERT)?;
+
+        // A repeated command creates a lost slot again.
+        far.stop(StopMode::Fast)?;
+        wait_until("the slot to be dropped", LONG_ENOUGH, || {
+            old.query("SELECT pg_drop_replication_slot('far')")
+        })?;
+        expect_code(cluster, &far, &follow, 0)?;
 
         let said = cluster.directory.join("promotion.out");
         let mut promotion = Running::start(&mut command(cluster, &far, PROMOTE), &said)?;
@@ -226,7 +253,7 @@ fn a_killed_demotion_or_promotion_leaves_at_most_one_primary() {
 
         // The leader can start again until it has lost biha, so the other site must not take over before.
         kill_at(cluster, &old, DEMOTE, "demotion_stopped")?;
-        expect_refusal(cluster, &far, &format!("{PROMOTE} --timeout 1"), "does not answer")?;
+        expect_refusal(cluster, &far, &format!("{PROMOTE} --timeout 1"), "does not end with the shutdown")?;
         old.start()?;
         old.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
         old.query(INSERT)?;
@@ -238,6 +265,14 @@ fn a_killed_demotion_or_promotion_leaves_at_most_one_primary() {
         expect_refusal(cluster, &far, PROMOTE, "the standby is not running")?;
         far.start()?;
         kill_at(cluster, &far, PROMOTE, "promotion_recovered")?;
+        old.query("SELECT pg_wal_replay_pause()")?;
+        // The old site cannot see that the other one is being promoted.
+        expect_refusal(
+            cluster,
+            &old,
+            &format!("{PROMOTE} --timeout 1"),
+            "the other site may have taken over",
+        )?;
         expect_code(cluster, &far, PROMOTE, 0)?;
         ensure!(
             far.value(ROWS)? == "200" && old.in_recovery()?,
@@ -245,12 +280,47 @@ fn a_killed_demotion_or_promotion_leaves_at_most_one_primary() {
         );
         // The old site's WAL still ends with its demotion, and that site does not know the new one.
         archive.wait_for(&history_file_name(far.timeline()?))?;
-        expect_refusal(cluster, &old, PROMOTE, "another server has been promoted")?;
+        expect_refusal(
+            cluster,
+            &old,
+            &format!("{PROMOTE} --accept other-site"),
+            "another server has been promoted",
+        )?;
         old.start()?;
         far.query(INSERT)?;
         archive_all(&archive, &far)?;
         expect_rows(&old, 300)?;
         old.stop(StopMode::Fast)?;
         cluster.adopt(far).map(drop)
+    });
+}
+
+#[test]
+fn no_member_can_lead_after_the_demotion() {
+    run(test_name!(), Cluster::builder().nodes(2).referee(), &expected_lines(), |cluster, _| {
+        let demote = format!("{DEMOTE} --restore-command false");
+        let leader = make_leader(cluster, 1)?.clone();
+        expect_code(cluster, &leader, &demote, 0)?;
+        let (follower, referee) = (cluster.forget(2)?, cluster.referee().clone());
+        let chosen = wait_until("the follower to miss its leader", LONG_ENOUGH, || {
+            let error = follower.biha("SELECT biha.set_leader(2)").err().context("it is accepted")?;
+            ensure!(format!("{error:?}").contains("can_be_leader"), "{error:?}");
+            Ok(())
+        });
+        ensure!(follower.in_recovery()?, "the old site accepts writes");
+        chosen?;
+        expect_refusal(cluster, &referee, &demote, "is a referee")?;
+        expect_code(cluster, &follower, &demote, 0)?;
+        follower.stop(StopMode::Fast)?;
+
+        // The move is given up.
+        let again = format!("{PROMOTE} --timeout 1");
+        expect_refusal(cluster, &leader, &again, "the other site may have taken over")?;
+        let accepted =
+            format!("--accept other-site --accept host:{}:{}", follower.address.host, follower.address.port);
+        referee.stop(StopMode::Fast)?;
+        let said = expect_code(cluster, &leader, &format!("{PROMOTE} {accepted}"), 0)?;
+        ensure!(!said.contains("can_be_leader") && !said.contains("service mode"), "{said}");
+        Ok(())
     });
 }

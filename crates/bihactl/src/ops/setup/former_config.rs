@@ -89,11 +89,23 @@ fn add_command(id: NodeId, member: &Member, pgdata: &Path) -> String {
         .to_string()
 }
 
-/// Tells the operator what the new cluster has, and how to restore the rest. `first` is the node that exists.
-pub fn tell(former: &ClusterConfig, now: &Settings, first: NodeId, pgdata: &Path, keeps_durability: bool) {
+/// Prints the commands that recreate the other nodes. `first` is the node that exists.
+pub fn tell_nodes(former: &ClusterConfig, first: NodeId, pgdata: &Path) {
+    let others = former.members.iter().chain(&former.given_up).filter(|(id, _)| **id != first);
+    let commands: Vec<String> = others.map(|(id, member)| add_command(*id, member, pgdata)).collect();
+    if !commands.is_empty() {
+        ui::say(
+            "the lost cluster had other nodes. To recreate each of them, on its machine, in an empty directory:",
+        );
+        commands.iter().for_each(|command| ui::say(&format!("  {command}")));
+    }
+    report::set("add_commands", commands);
+}
+
+/// Tells the operator what the new cluster has, and how to restore the rest.
+pub fn tell(former: &ClusterConfig, now: &Settings, pgdata: &Path, keeps_durability: bool) {
     ui::note(&format!(
-        "the cluster settings are those of the time of the backup, so repeat any later change. The new cluster has durability {}, \
-         encryption {} and an election timeout of {} ms; to show all settings: {}",
+        "the new cluster has durability {}, encryption {} and an election timeout of {} ms; to show all settings: {}",
         now.durability.level.name(),
         now.encryption.name(),
         now.election_timeout(),
@@ -106,25 +118,16 @@ pub fn tell(former: &ClusterConfig, now: &Settings, first: NodeId, pgdata: &Path
         (!settings.unknown.is_empty(), "settings of a later version of biha"),
     ] {
         if was_set {
-            ui::note(&format!("the lost cluster had {what}, which the new cluster has not"));
+            ui::note(&format!("the former cluster had {what}, which the new cluster has not"));
         }
-    }
-    let others = former.members.iter().chain(&former.given_up).filter(|(id, _)| **id != first);
-    let commands: Vec<String> = others.map(|(id, member)| add_command(*id, member, pgdata)).collect();
-    if !commands.is_empty() {
-        ui::say(
-            "the lost cluster had other nodes. To recreate each of them, on its machine, in an empty directory:",
-        );
-        commands.iter().for_each(|command| ui::say(&format!("  {command}")));
     }
     let statements = statements(former, keeps_durability);
     if !statements.is_empty() {
         ui::warn(
-            "some settings of the lost cluster need the other nodes, and are not in force yet",
+            "some settings of the former cluster need the other nodes, and are not in force yet",
             &format!("When the other nodes are added, run in biha_db: {}", statements.join(" ")),
         );
     }
-    report::set("add_commands", commands);
     report::set("statements", statements);
 }
 

@@ -8,7 +8,8 @@ use biha_core::NodeId;
 use biha_pgdata::{Action, Procedure, paths};
 
 use crate::conf::{
-    BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, items, keep_setting, remove_hba, remove_include,
+    BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, insert_include, items, keep_setting, remove_hba,
+    remove_include,
 };
 use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
@@ -50,6 +51,24 @@ pub fn out_of_copy(
     hba_file: PathBuf,
 ) -> Result<()> {
     files::empty(&keeping_files(procedure, dir, server, hba_file)?, true)
+}
+
+/// After an interrupted conversion or removal, postgresql.conf may lack the settings that only biha's file has. The next removal keeps those
+/// settings only if that file is in force.
+pub fn include_again(dir: &DataDir, server: &LocalServer) -> Result<()> {
+    let text = files::read(&server.config_file)?.unwrap_or_default();
+    if remove_include(&text) != text || !dir.file(BIHA_CONF_FILE).exists() {
+        return Ok(());
+    }
+    let mut undo = Undo::default();
+    files::edit(
+        &server.config_file,
+        &insert_include(&text, &server.include_path(BIHA_CONF_FILE)),
+        0o600,
+        &mut undo,
+    )?;
+    undo.disarm();
+    Ok(())
 }
 
 /// Removes biha from a stopped server, and returns the directory that has biha's files.

@@ -126,6 +126,10 @@ impl Parameters {
         Vec::from_iter(pairs).join(" ")
     }
 
+    pub fn set(&mut self, keyword: &str, value: &str) {
+        self.0.insert(keyword.to_owned(), value.to_owned());
+    }
+
     /// Sets a parameter unless it is set already.
     pub fn set_default(&mut self, keyword: &str, value: &str) {
         self.0.entry(keyword.to_owned()).or_insert_with(|| value.to_owned());

@@ -3,12 +3,12 @@
 //! Merely stopping the leader is not enough, because its next start would make it a second primary. The order of the steps matters for the
 //! same reason: the other site can prove the demotion only after this server has lost biha and has standby.signal.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
-use biha_core::{Lsn, Timeline, image};
+use anyhow::{Context, Result, ensure};
+use biha_core::{Lsn, Mode};
 use biha_pgdata::{Procedure, paths};
 
 use super::Follow;
@@ -23,11 +23,13 @@ use crate::ops::plain_member::QUERY_TIMEOUT;
 use crate::ops::plain_server::{self, Tls};
 use crate::ops::setup::restore::{set_signal, write_settings};
 use crate::ops::setup::standby;
+use crate::ops::setup::standby::last_config::LastConfig;
 use crate::ops::setup::standby::proof::{LAST_RECORD, demotion_mark};
 use crate::ops::setup::standby::source::Source;
 use crate::ops::setup::{removal, shared};
 use crate::outcome::{Advice, failed, refused};
 use crate::pause_point::{pause_point, pause_point_without_biha};
+use crate::sql::archiver::unarchived_after_failure;
 use crate::sql::{describe, read_view};
 use crate::undo::Undo;
 use crate::{files, interrupt, prompt, report, ui};
@@ -51,18 +53,22 @@ pub fn run(args: &Follow, source: Option<&Source>) -> Result<()> {
         control::stop(&server, "fast")?;
     }
     pause_point_without_biha(&dir.path, "demotion_removed");
+    plain_server::release_unlogged_tables(&server)?;
     standby::configure(&dir, &server, &args.upstream(source))?;
     let archived = archive_last_wal(args, &dir, &server);
     args.start(&server)?;
     archived?;
-    ui::result(
-        "this server is a standby, and its cluster accepts no writes. The other site can take over now",
-    );
+    ui::result("this server is a standby, and its former cluster accepts no writes");
     Ok(())
 }
 
 /// Stops the member, and removes biha from it.
 fn leave_cluster(args: &Follow, source: Option<&Source>, dir: &DataDir, server: &LocalServer) -> Result<()> {
+    let own = NodeFiles::read(&dir.path).and_then(|mut files| files.config.members.remove(&files.id));
+    if own.is_some_and(|member| member.mode != Mode::Regular) {
+        return Err(refused("this node is a referee, which has none of the data")
+            .hint("Stop it when the leader is demoted."));
+    }
     let has_archive = args.restore_command.is_some()
         || server.sources().iter().any(|line| line.name == "restore_command" && !line.value.is_empty());
     if source.is_none() && !has_archive {
@@ -73,6 +79,9 @@ fn leave_cluster(args: &Follow, source: Option<&Source>, dir: &DataDir, server: 
     if let Some((source, slot)) = source.zip(args.slot.as_ref()) {
         standby::create_slot(&mut source.connect()?, slot)?;
     }
+    removal::include_again(dir, server)?;
+    standby::read_settings_before_pause(server)?;
+    let tls = Tls::decide(server);
     if dir.running.is_some() {
         prevent_elections(args, dir)?;
         ui::say("stopping the server");
@@ -87,16 +96,15 @@ fn leave_cluster(args: &Follow, source: Option<&Source>, dir: &DataDir, server: 
 
     report::record_change();
     set_signal(dir, "standby.signal")?;
-    let (tls, mut undo) = (Tls::decide(server), Undo::default());
+    let mut undo = Undo::default();
     tls.announce(server);
     tls.issue_certificate(&dir.path, &mut undo)?;
-    removal::keeping_files(Procedure::Removal, dir, server, dir.file(&server.setting("hba_file")?))?;
     undo.disarm();
     write_settings(
         dir,
         &Vec::from_iter(tls.settings().into_iter().map(|(name, value)| (name, value.to_owned()))),
     )?;
-    plain_server::release_unlogged_tables(server)
+    removal::keeping_files(Procedure::Removal, dir, server, dir.file(&server.setting("hba_file")?)).map(drop)
 }
 
 /// An interrupted demotion leaves a stopped member in service mode. An operator may have chosen another leader since.
@@ -118,7 +126,7 @@ fn check_stopped_member(dir: &DataDir) -> Result<()> {
     interrupt::check()
 }
 
-/// In service mode no follower replaces the leader.
+/// In service mode no follower replaces the leader. Without `can_be_leader`, not even an operator who has not heard of the move can choose one.
 fn prevent_elections(args: &Follow, dir: &DataDir) -> Result<()> {
     let mut client = connect::login(&own_server(&dir.path))?.connect()?;
     let (view, is_follower) = read_view(&mut client)?;
@@ -136,13 +144,28 @@ fn prevent_elections(args: &Follow, dir: &DataDir) -> Result<()> {
         ))
         .hint(format!("Start it, or remove it: {}", bihactl("remove --id").arg(absent.id))));
     }
+    if let Some(file) = unarchived_after_failure(&mut client)? {
+        return Err(refused(format!(
+            "archiving fails with {file}, so the last WAL would not reach the other site"
+        ))
+        .hint("The server's log has the reason. Correct the cause, and repeat the command."));
+    }
     ui::say(
         "this ends all writes to the cluster, and empties its unlogged tables. Only a promotion makes a site writable again",
     );
     if !args.yes {
         prompt::confirm("nothing was changed")?;
     }
-    client.change("SELECT biha.service_mode(true, true)", &[]).map_err(|error| refused(describe(&error)))?;
+    let config = NodeFiles::read(&dir.path).context("could not read the cluster's configuration")?.config;
+    LastConfig::store(&mut client, config)?;
+    let others = view
+        .nodes
+        .iter()
+        .filter(|node| node.can_be_leader && Some(node.id) != view.leader().map(|own| own.id));
+    let calls = others.map(|node| format!("set_can_be_leader({}, false)", node.id));
+    for call in ["service_mode(true, true)".to_owned()].into_iter().chain(calls) {
+        client.change(&format!("SELECT biha.{call}"), &[]).map_err(|error| refused(describe(&error)))?;
+    }
     Ok(())
 }
 
@@ -161,7 +184,7 @@ fn archive_last_wal(args: &Follow, dir: &DataDir, server: &LocalServer) -> Resul
     // A repeated command may find the server started, or following the other site already.
     let has_moved_on = control.value::<Lsn>("Latest checkpoint's REDO location")? != checkpoint
         || control.value::<Lsn>("Minimum recovery ending location")?.0 > checkpoint.0 + LAST_RECORD
-        || !is_last_led(dir, control.timeline()?);
+        || standby::last_term(dir) != Some(control.timeline()?);
     if has_moved_on || status("done").exists() {
         return Ok(());
     }
@@ -193,10 +216,4 @@ fn archive_last_wal(args: &Follow, dir: &DataDir, server: &LocalServer) -> Resul
         .hint("Make the archive work, and repeat the command."));
     }
     Ok(())
-}
-
-/// Whether this is the timeline on which the demoted member has led.
-fn is_last_led(dir: &DataDir, timeline: Timeline) -> bool {
-    let state = removal::kept_files(dir).and_then(|kept| fs::read(kept.join(paths::STATE)).ok());
-    state.and_then(|content| image::decode_state(&content).ok()).is_some_and(|state| state.term.0 == timeline)
 }

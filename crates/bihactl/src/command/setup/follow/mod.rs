@@ -11,6 +11,7 @@ use clap::Args;
 
 use crate::checks::{self, Findings};
 use crate::datadir::DataDir;
+use crate::directory_state::DirectoryState;
 use crate::hint::{self, bihactl};
 use crate::local_server::{LocalServer, control};
 use crate::ops::setup::options::{Backup, Recovery};
@@ -31,7 +32,7 @@ use crate::{report, ui};
 /// archives nothing, and only "bihactl init --convert --promote" should promote it.
 #[derive(Debug, Args)]
 pub struct Follow {
-    /// Data directory of the standby, which must be missing or empty for a new standby.
+    /// Data directory of the standby, which must be missing or empty for a new standby. An existing standby is restarted with the given source.
     #[arg(short = 'D', long, value_name = "DIR")]
     pub pgdata: PathBuf,
     /// Stream from this connection string, which lists all hosts of the source. Its role needs the attribute REPLICATION.
@@ -90,6 +91,11 @@ impl Follow {
         Upstream { source, slot: self.slot.as_deref(), restore_command: self.restore_command.as_ref() }
     }
 
+    fn local_settings(&self) -> Vec<(&'static str, String)> {
+        let port = self.port.map(|port| ("port", port.to_string()));
+        port.into_iter().chain(self.listen_addresses.clone().map(|list| (addresses::SETTING, list))).collect()
+    }
+
     fn start(&self, server: &LocalServer) -> Result<()> {
         ui::say("starting the standby");
         let log = self.log.clone().unwrap_or_else(|| shared::default_log_file(&server.pgdata));
@@ -111,7 +117,42 @@ pub fn run(args: &Follow) -> Result<()> {
     checks::user(&mut findings, &args.pgdata);
     findings.report()?;
     let source = args.source.as_ref().map(|conninfo| Source::parse(conninfo.expose())).transpose()?;
-    if args.demote { demotion::run(args, source.as_ref()) } else { create(args, source.as_ref()) }
+    let dir = DataDir::probe(&args.pgdata)?;
+    if args.demote {
+        demotion::run(args, source.as_ref())
+    } else if dir.standby && !dir.biha && DirectoryState::of(&dir.path).is_empty() {
+        change_source(args, source.as_ref(), &dir)
+    } else {
+        create(args, source.as_ref())
+    }
+}
+
+/// Restarts an existing standby with the source that the options name.
+fn change_source(args: &Follow, source: Option<&Source>, dir: &DataDir) -> Result<()> {
+    let server = LocalServer::probe(dir, None, args.bindir.as_deref())?;
+    if source.is_none() && args.restore_command.is_none() && args.from_backup.is_none() {
+        return Err(refused("the standby has no source").hint("Add --source, --restore-command, or both."));
+    }
+    if let Some(source) = source {
+        let mut session = source.connect()?;
+        let theirs: i64 = session.query_one("SELECT system_identifier FROM pg_control_system()", &[])?.get(0);
+        if theirs.cast_unsigned() != server.control_data()?.value::<u64>("Database system identifier")? {
+            return Err(refused(format!(
+                "\"{}\" holds a standby of another database system",
+                dir.path.display()
+            ))
+            .hint("Correct --source, or name another directory."));
+        }
+        args.slot.iter().try_for_each(|slot| standby::create_slot(&mut session, slot))?;
+    }
+    ui::say(
+        "this is a standby already, so nothing is copied. For a new copy, stop it, and move its directory away",
+    );
+    report::record_change();
+    control::stop(&server, "fast")?;
+    standby::configure(dir, &server, &args.upstream(source))?;
+    write_settings(dir, &args.local_settings())?;
+    args.start(&server)
 }
 
 fn create(args: &Follow, source: Option<&Source>) -> Result<()> {
@@ -150,10 +191,8 @@ fn create(args: &Follow, source: Option<&Source>) -> Result<()> {
         restoration.note_copy();
         return Err(refused("the backup has no restore_command").hint("Add --restore-command or --source."));
     }
-    let mut local = Vec::from_iter(args.port.map(|port| ("port", port.to_string())));
-    if let Some(given) = &args.listen_addresses {
-        local.push((addresses::SETTING, given.clone()));
-    } else if !addresses::are_all(&server.setting(addresses::SETTING)?) {
+    let mut local = args.local_settings();
+    if args.listen_addresses.is_none() && !addresses::are_all(&server.setting(addresses::SETTING)?) {
         local.push((addresses::SETTING, "localhost".to_owned()));
     }
     write_settings(&dir, &local)?;

@@ -70,8 +70,14 @@ pub(super) fn convert_recovered(args: &InitOptions, former: &Mark) -> Result<()>
     if let Some(config) = &former.config
         && let Some(new_node) = NodeFiles::read(&dir.path)
     {
-        let id = NodeId(args.biha_node_id);
-        former_config::tell(config, &new_node.config.settings, id, &dir.path, keeps_durability);
+        if !former.is_config_current {
+            ui::note("the cluster settings are those of the time of the backup, so repeat any later change");
+        }
+        former_config::tell(config, &new_node.config.settings, &dir.path, keeps_durability);
+        // Those nodes belong to another site.
+        if !args.promote {
+            former_config::tell_nodes(config, NodeId(args.biha_node_id), &dir.path);
+        }
     }
     Ok(())
 }
@@ -113,7 +119,7 @@ fn with_former_config(
         let continues = level != Level::Async && settings.when_unavailable() == WhenUnavailable::Continue;
         let suffix = if continues { ",continue" } else { "" };
         ui::note(&format!(
-            "the new cluster has durability {}{suffix}, as the lost one had. --durability chooses another level",
+            "the new cluster has durability {}{suffix}, as the former one had. --durability chooses another level",
             level.name()
         ));
         args.durability = Some((level, settings.when_unavailable()));

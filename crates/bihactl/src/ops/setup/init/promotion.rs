@@ -5,8 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Error, Result};
-use biha_core::Lsn;
+use anyhow::{Context, Error, Result};
+use biha_core::{Lsn, Position, Timeline};
 
 use super::from_backup::{convert_recovered, restoration};
 use super::{InitOptions, convert};
@@ -15,9 +15,10 @@ use crate::datadir::DataDir;
 use crate::hint::{self, bihactl, quoted};
 use crate::local_server::{LocalServer, control};
 use crate::ops::setup::options::NodeOptions;
+use crate::ops::setup::restore::write_settings;
 use crate::ops::setup::shared;
 use crate::ops::setup::standby::archive::ArchiveFault;
-use crate::ops::setup::standby::proof::{Consent, End, Obstacle, judge};
+use crate::ops::setup::standby::proof::{Consent, DEMOTION, End, OTHER_SITE, Obstacle, judge};
 use crate::ops::setup::standby::source::{Host, Source, State};
 use crate::ops::setup::standby::{self, Standby};
 use crate::outcome::{Advice, refused};
@@ -28,12 +29,15 @@ use crate::{interrupt, prompt, report, ui};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the waiting standby is made to look for more WAL. Its own interval is 5 seconds.
-const WAKE_INTERVAL: Duration = Duration::from_millis(500);
+const WAKE_INTERVAL: Duration = Duration::from_millis(250);
 const LOGICAL_SLOTS: &str = "SELECT slot_name::text FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary ORDER BY 1";
 const CHANGED_COLLATIONS: &str = "\
 SELECT datname::text FROM pg_database WHERE datallowconn AND datcollversion <> pg_database_collation_actual_version(oid) ORDER BY 1";
 
 pub(super) fn run(args: &InitOptions, dir: &DataDir, server: &LocalServer) -> Result<()> {
+    // The later steps need not search for the programs.
+    let node = NodeOptions { bindir: Some(server.tools.bindir.clone()), ..args.node.clone() };
+    let args = &InitOptions { node, ..args.clone() };
     let source = Source::of_standby(&server.setting("primary_conninfo")?)?;
     let addresses = Host::known(source.as_ref(), dir, server.setting("port")?.parse()?);
     let site = Site {
@@ -102,9 +106,26 @@ fn stop_when_safe(
         });
         return Ok(None);
     }
-    await_proof(args, &mut standby, site)?;
-    let mark = Mark { promotion: Some(promotion), ..Mark::default() };
-    ui::say("stopping the standby");
+    let mut mark = Mark { promotion: Some(promotion), ..Mark::default() };
+    let mut demoted_on = None;
+    if args.force {
+        find_obstacle(args, &mut standby, site)?.map_or(Ok(()), |obstacle| Err(explain(&obstacle)))?;
+    } else {
+        standby::read_settings_before_pause(server)?;
+        let highest = standby.highest_timeline()?;
+        let timeline = await_proof(args, &mut standby, site)?;
+        mark.needs_no_archive =
+            highest.is_some_and(|highest| highest <= timeline) && standby.has_no_successor(timeline)?;
+        demoted_on = Some(timeline);
+    }
+    // The standby's own files may be more recent than the last demotion.
+    if let Some(last) = standby.last_config()?.filter(|last| Some(last.timeline) >= standby::last_term(dir)) {
+        mark.is_config_current = demoted_on == Some(last.timeline);
+        mark.config = Some(last.config);
+    }
+    let last_commit = standby.session.query_one("SELECT pg_last_xact_replay_timestamp()::text", &[])?;
+    let since = last_commit.get::<_, Option<&str>>(0).map(|time| format!(", whose last commit is of {time}"));
+    ui::say(&format!("stopping the standby{}", since.unwrap_or_default()));
     report::record_change();
     control::stop(server, "fast")?;
     mark.write(&dir.path)?;
@@ -157,43 +178,88 @@ fn check_losses(args: &InitOptions, standby: &mut Standby, site: &Site) -> Resul
     findings.report()
 }
 
-fn find_obstacle(args: &InitOptions, standby: &mut Standby, site: &Site) -> Result<Option<Obstacle>> {
-    let replayed = standby.replayed()?;
-    let end = if args.force { End::Open } else { standby.end(replayed)? };
-    let hosts = site.ask()?;
-    // The source may have written again while its hosts were asked.
-    let end = if standby.replayed()? == replayed { end } else { End::Open };
-    Ok(judge(&hosts, replayed, end, Consent { is_forced: args.force, accepted: &args.accept }))
+/// The standby's replay at one moment.
+#[derive(Clone, Copy)]
+struct Replay {
+    end: Lsn,
+    /// The last record, if it is a shutdown checkpoint.
+    shutdown: Option<Position>,
 }
 
-fn await_proof(args: &InitOptions, standby: &mut Standby, site: &Site) -> Result<()> {
+impl Replay {
+    fn at(standby: &Standby, end: Lsn) -> Result<Replay> {
+        Ok(Replay { end, shutdown: standby.shutdown_at(end)? })
+    }
+
+    fn obstacle(self, args: &InitOptions, standby: &mut Standby, site: &Site) -> Result<Option<Obstacle>> {
+        let end = standby.end(self.shutdown, &site.addresses)?;
+        let hosts = site.ask()?;
+        // The source may have written again while its hosts were asked.
+        let end = if standby.replayed()? == self.end { end } else { End::Open };
+        Ok(judge(&hosts, self.end, end, Consent { is_forced: args.force, accepted: &args.accept }))
+    }
+}
+
+fn find_obstacle(args: &InitOptions, standby: &mut Standby, site: &Site) -> Result<Option<Obstacle>> {
+    let end = standby.replayed()?;
+    let replay = if args.force { Replay { end, shutdown: None } } else { Replay::at(standby, end)? };
+    replay.obstacle(args, standby, site)
+}
+
+/// Returns the timeline on which the source was demoted.
+fn await_proof(args: &InitOptions, standby: &mut Standby, site: &Site) -> Result<Timeline> {
     let deadline = Instant::now() + shared::timeout(&args.node);
-    let (mut woken, mut last_replayed) = (Instant::now(), None);
-    let mut obstacle = find_obstacle(args, standby, site)?;
-    if let Some(first) = obstacle.as_ref().filter(|_| !args.force) {
+    let mut last_replayed = standby.replayed()?;
+    let mut replay = Replay::at(standby, last_replayed)?;
+    let mut obstacle = replay.obstacle(args, standby, site)?;
+    if let Some(first) = &obstacle {
         ui::say(&format!("waiting for the demotion of the source, because {first}. {}", how_to_demote()));
     }
+    let mut woken = Instant::now();
     while let Some(found) = &obstacle {
-        if args.force || Instant::now() >= deadline {
-            return Err(explain(found));
+        if Instant::now() >= deadline {
+            // The obstacle is outdated if the source has written since.
+            return Err(explain(&find_obstacle(args, standby, site)?.unwrap_or(found.clone())));
         }
         interrupt::pause(POLL_INTERVAL)?;
         if woken.elapsed() > WAKE_INTERVAL {
+            fetch_from_demoted_source(standby, site, last_replayed)?;
             standby.session.batch_execute("SELECT pg_reload_conf()")?;
             woken = Instant::now();
         }
         // The hosts are not asked while the source is evidently writing.
         let replayed = standby.replayed()?;
-        if last_replayed.replace(replayed) == Some(replayed) && standby.end(replayed)? != End::Open {
-            obstacle = find_obstacle(args, standby, site)?;
+        if std::mem::replace(&mut last_replayed, replayed) != replayed {
+            continue;
         }
+        if replay.end != replayed {
+            replay = Replay::at(standby, replayed)?;
+        }
+        if replay.shutdown.is_some() {
+            obstacle = replay.obstacle(args, standby, site)?;
+        }
+    }
+    Ok(replay.shutdown.context("the WAL does not end with a shutdown")?.timeline)
+}
+
+/// A standby that was not connected at the demotion lacks the last WAL, and would only connect to a primary.
+fn fetch_from_demoted_source(standby: &mut Standby, site: &Site, replayed: Lsn) -> Result<()> {
+    let Some(conninfo) = site.source.as_ref().map(Source::conninfo_of_any_host) else { return Ok(()) };
+    if standby.is_streaming()? || standby.setting("primary_conninfo")? == conninfo {
+        return Ok(());
+    }
+    let hosts = site.ask()?;
+    let is_ahead = |host: &Host| matches!(host.state, State::Standby(end) if end > replayed);
+    if hosts.iter().any(is_ahead) && !hosts.iter().any(|host| matches!(host.state, State::Primary(_))) {
+        report::record_change();
+        write_settings(&standby.dir, &[("primary_conninfo", conninfo)])?;
     }
     Ok(())
 }
 
 fn how_to_demote() -> String {
     format!(
-        "On biha's leader, run {}. Restart plain PostgreSQL with standby.signal, or run {}.",
+        "On biha's leader, run {}. Restart plain PostgreSQL as a standby of this server, or run {}.",
         bihactl("follow --demote").elsewhere(),
         hint::program("patronictl").words("demote-cluster")
     )
@@ -207,8 +273,15 @@ fn explain(obstacle: &Obstacle) -> Error {
             "If it cannot accept writes any more, add: --accept {}",
             quoted(format!("host:{host}"))
         )),
+        Obstacle::NoHandover => error
+            .hint(how_to_demote())
+            .hint(format!("If nothing can promote the source again, add: --accept {DEMOTION}")),
+        Obstacle::OtherSite => error
+            .hint("If it has, demote its leader first.")
+            .hint(format!("If it has not, and no promotion runs there, add: --accept {OTHER_SITE}")),
         Obstacle::Ahead(_) | Obstacle::NoShutdown => error
             .hint(how_to_demote())
+            .hint(format!("If it is demoted, find out why replay does not advance: {}", bihactl("follow --check")))
             .hint("If the source is lost, add --force. That loses the commits that neither this standby nor the archive has."),
     }
 }

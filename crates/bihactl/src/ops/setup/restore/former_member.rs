@@ -53,7 +53,7 @@ impl Restoration<'_> {
             if self.purpose == (Purpose::Cluster { force: false }) && mark.promotion.is_none() {
                 refuse_running_cluster(node_files.as_ref())?;
             }
-            if let Some(node_files) = node_files {
+            if let Some(node_files) = node_files.filter(|_| mark.config.is_none()) {
                 mark.config = Some(node_files.config);
             }
             mark.inherited = Inherited::read(&former)?;

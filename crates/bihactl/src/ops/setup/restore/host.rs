@@ -4,11 +4,12 @@
 use anyhow::Result;
 
 use super::Purpose;
-use super::server_files::write_settings;
+use super::server_files::{OWNER_ONLY, write_settings};
+use crate::conf::clean_auto_conf;
 use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::sql::Client;
-use crate::{steps, ui};
+use crate::{files, steps, ui};
 
 /// The settings that need files or memory of the host, each with a value that needs nothing special.
 const MODEST: [(&str, &str); 3] = [("ssl", "off"), ("huge_pages", "off"), ("shared_buffers", "128MB")];
@@ -25,6 +26,7 @@ const PGBACKREST_PATH: &str = " --pg1-path=";
 
 /// Overrides the settings with which the copy would not start here.
 pub fn adapt(dir: &DataDir, server: &LocalServer, purpose: Purpose) -> Result<()> {
+    use_own_client_rules(dir, server)?;
     raise_limits(dir, server)?;
     if purpose.is_beside_members() {
         let buffers = server.setting("shared_buffers")?.parse::<u64>()?.min(MAX_BUFFERS_BESIDE_MEMBERS);
@@ -44,6 +46,25 @@ pub fn adapt(dir: &DataDir, server: &LocalServer, purpose: Purpose) -> Result<()
                 ),
                 &format!("When that is corrected: ALTER SYSTEM RESET {name}"),
             );
+        }
+    }
+    Ok(())
+}
+
+/// Patroni names the files in its data directory by their absolute paths. Here such a path leads nowhere, or to another server's file.
+fn use_own_client_rules(dir: &DataDir, server: &LocalServer) -> Result<()> {
+    for (name, file) in [("hba_file", "pg_hba.conf"), ("ident_file", "pg_ident.conf")] {
+        let Some(line) = server.sources().into_iter().rfind(|line| line.name == name) else { continue };
+        let path = dir.file(&line.value);
+        let is_of_original = path.with_file_name("PG_VERSION").exists()
+            || !path.exists() && dir.file("patroni.dynamic.json").exists();
+        if is_of_original
+            && path.ends_with(file)
+            && line.file.starts_with(&dir.path)
+            && dir.file(file).exists()
+        {
+            let text = clean_auto_conf(&files::read(&line.file)?.unwrap_or_default(), &[name]).0;
+            files::replace(&line.file, &text, OWNER_ONLY)?;
         }
     }
     Ok(())

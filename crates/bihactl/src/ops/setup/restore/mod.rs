@@ -35,6 +35,7 @@ use anyhow::Result;
 use biha_core::{Diagnostic, Lsn, Timeline, failure, history_file_name};
 use biha_io::database_copies::DatabaseCopies;
 use biha_io::secret_text::SecretText;
+use biha_pgdata::Procedure;
 
 pub use self::copy::run_backup_command;
 pub use self::host::with_own_directory;
@@ -47,7 +48,7 @@ use crate::conf::RECOVERY_TARGETS;
 use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::ops::setup::options::Recovery;
-use crate::ops::setup::shared;
+use crate::ops::setup::{removal, shared};
 use crate::outcome::{Advice, refused};
 use crate::steps::restore_mark::Mark;
 use crate::{files, prompt, report, ui};
@@ -199,6 +200,16 @@ impl Restoration<'_> {
         // PostgreSQL removes recovery.signal when a recovery is complete.
         if mark.begun && !dir.recovery {
             ui::say("it is recovered already");
+            if dir.biha {
+                ui::say("removing the files of an interrupted conversion");
+                removal::include_again(&dir, &server)?;
+                removal::out_of_copy(
+                    Procedure::Restore,
+                    &dir,
+                    &server,
+                    dir.file(&server.setting("hba_file")?),
+                )?;
+            }
             if let Some(unchecked) = mark.unchecked.clone() {
                 let reached =
                     self.check_earlier_recovery(&dir, &server, &mut mark, &unchecked.first_segment)?;

@@ -16,12 +16,9 @@ use crate::wal::records::{ArchivedWal, single_timeline};
 use crate::wal::stop::{self, Boundary};
 use crate::wal::target::{self, Point, Target};
 use crate::wal::target_time::TimeSettings;
-use crate::wal::timeline::HistoryFiles;
+use crate::wal::timeline::{HistoryFiles, LOST_SITES_TIMELINES};
 use crate::wal::times::{self, UtcTime};
 use crate::{files, ui};
-
-/// So many numbers are left to a lost site, which may elect further leaders and archive their timelines.
-const LOST_SITES_TIMELINES: Timeline = 32;
 
 impl Restoration<'_> {
     /// Chooses the timeline and the target that PostgreSQL gets, or refuses a backup that does not lead to the operator's target.

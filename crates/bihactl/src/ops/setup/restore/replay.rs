@@ -74,7 +74,9 @@ impl Restoration<'_> {
             // A gap may be the reason why the target was not reached.
             wants_all_wal = true;
         };
-        let reached = self.inspect_and_stop(private, dir, server, mark, "the end of the backup")?;
+        let known_end =
+            if mark.promotion.is_some() { "the end of the standby's WAL" } else { "the end of the backup" };
+        let reached = self.inspect_and_stop(private, dir, server, mark, known_end)?;
         self.search_for_gap(reached, server, dir, mark, &archive)
     }
 
@@ -297,7 +299,7 @@ impl Restoration<'_> {
             write_settings(dir, &[("restore_command", own.clone())])?;
             command = own;
         }
-        if mark.promotion == Some(Promotion::WithoutArchive) {
+        if mark.promotion == Some(Promotion::WithoutArchive) || mark.needs_no_archive {
             return Archive::new("", &dir.path, first_segment);
         }
         let archive = Archive::new(&command, &dir.path, first_segment)?.with_timeout(self.timeout);

@@ -26,7 +26,14 @@ pub fn make_config_files(dir: &DataDir, server: &LocalServer, superuser: &str) -
         "Set again what the original had in that file, such as memory settings and archiving, and the clients' rules in \
          pg_hba.conf and pg_ident.conf.",
     );
-    make_temporary_config_files(dir, server, superuser)
+    make_temporary_config_files(dir, server, superuser)?;
+    // The control file has these two. A start without the second one would erase the timestamps.
+    let control = server.control_data()?;
+    let mut text = String::new();
+    for name in ["wal_level", "track_commit_timestamp"] {
+        text += &setting_line(name, &control.value::<String>(&format!("{name} setting"))?);
+    }
+    files::replace(&server.config_file, text.as_bytes(), OWNER_ONLY)
 }
 
 /// [`make_config_files`] without its warning, for a copy whose configuration nobody keeps.
@@ -44,9 +51,9 @@ pub(super) fn make_temporary_config_files(
 
 /// Admits the operating system user as this superuser, unless the directory has its own rules.
 pub fn write_client_rules(dir: &DataDir, superuser: &str) -> Result<()> {
-    let (mut hba, mut ident) = ("local   all   all   peer\n".to_owned(), String::new());
+    let (mut hba, mut ident) = ("local   all,replication   all   peer\n".to_owned(), String::new());
     if superuser != os_user() {
-        hba.insert_str(0, &format!("local   all   \"{superuser}\"   peer map=owner\n"));
+        hba.insert_str(0, &format!("local   all,replication   \"{superuser}\"   peer map=owner\n"));
         ident = format!("owner   \"{}\"   \"{superuser}\"\n", os_user());
     }
     for (name, text) in [("pg_hba.conf", hba), ("pg_ident.conf", ident)] {

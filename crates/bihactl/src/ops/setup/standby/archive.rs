@@ -2,14 +2,14 @@
 
 use anyhow::{Context, Result};
 use biha_core::wal::history;
-use biha_core::{Lsn, Position, Timeline};
+use biha_core::{Lsn, Position, Timeline, history_file_name};
 use biha_io::archive_command::NO_SEGMENT;
 
 use super::Standby;
 use crate::interrupt;
 use crate::wal::archive::Archive;
 use crate::wal::records::single_timeline;
-use crate::wal::timeline::{HistoryFiles, witnesses};
+use crate::wal::timeline::{HistoryFiles, LOST_SITES_TIMELINES, witnesses};
 
 /// Why a standby cannot replay the archive to its end.
 #[derive(Debug)]
@@ -39,6 +39,22 @@ impl Standby {
     pub(super) fn archive(&mut self) -> Result<Option<Archive>> {
         let command = Some(self.setting("restore_command")?).filter(|command| !command.is_empty());
         command.map(|command| Archive::new(&command, &self.dir.path, NO_SEGMENT)).transpose()
+    }
+
+    /// The highest timeline of the standby and of the archive, or `None` if the archive does not answer. The search can take a minute.
+    pub fn highest_timeline(&mut self) -> Result<Option<Timeline>> {
+        let own = self.server.control_data()?.timeline()?;
+        let Some(archive) = self.archive()? else { return Ok(Some(own)) };
+        let found = HistoryFiles::search(own, |names| archive.read_first(names));
+        interrupt::check()?;
+        Ok(found.ok().map(|later| later.highest().unwrap_or(own)))
+    }
+
+    /// Whether the archive lacks the timelines that a planned and a forced promotion would open after `own`.
+    pub fn has_no_successor(&mut self, own: Timeline) -> Result<bool> {
+        let Some(archive) = self.archive()? else { return Ok(true) };
+        let names = [own + 1, own + LOST_SITES_TIMELINES + 1].map(history_file_name);
+        Ok(archive.find(&names).is_ok_and(|found| found.is_none()))
     }
 
     /// A position that the standby can reach with the archive's WAL.

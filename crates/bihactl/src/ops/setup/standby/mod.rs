@@ -4,29 +4,67 @@
 //! source are in the files that the removal of biha has kept. So any standby can be checked and promoted, whoever has set it up.
 
 pub mod archive;
+pub mod last_config;
 pub mod progress;
 pub mod proof;
 pub mod source;
 
+use std::fs;
+
 use anyhow::Result;
 use biha_core::wal::{SegmentSize, timeline_of_file};
-use biha_core::{Lsn, Position};
+use biha_core::{Lsn, Position, Timeline, image};
 use biha_io::files::entries;
 use biha_io::secret_text::SecretText;
+use biha_pgdata::paths;
 
 use self::source::Source;
 use crate::conf::{RECOVERY_TARGETS, STANDBY_LIMITS};
-use crate::datadir::DataDir;
+use crate::datadir::{Content, DataDir};
 use crate::hint::bihactl;
 use crate::local_server::LocalServer;
+use crate::ops::setup::removal;
 use crate::ops::setup::restore::{remove_settings, set_signal, with_own_directory, write_settings};
 use crate::outcome::{Advice, refused};
 use crate::plan::Step;
-use crate::sql::{Client, server_error, superuser_session};
+use crate::sql::{Client, Login, server_error, superuser_session};
 use crate::steps::{self, Addition};
 
 /// Has the source's `archive_mode` in postgresql.auto.conf. A standby that somebody promotes by hand must not write to the source's archive.
 const SOURCES_ARCHIVE_MODE: &str = "bihactl.archive_mode";
+
+/// The settings that a demotion and a promotion need, besides the limits, the recovery targets, and those that the files have.
+const NEEDED_IN_PAUSE: [&str; 13] = [
+    "archive_cleanup_command",
+    "archive_command",
+    "archive_mode",
+    "data_directory",
+    "hba_file",
+    "hot_standby",
+    "ident_file",
+    "listen_addresses",
+    "primary_conninfo",
+    "primary_slot_name",
+    "recovery_end_command",
+    "recovery_target_timeline",
+    "restore_command",
+];
+
+/// Lets [`LocalServer::setting`] learn its answers while a site still accepts writes.
+pub fn read_settings_before_pause(server: &LocalServer) -> Result<()> {
+    let lines = server.sources();
+    // The settings of libraries are unknown to `postgres -C`.
+    let configured = lines.iter().map(|line| line.name.as_str()).filter(|name| !name.contains('.'));
+    let limits = STANDBY_LIMITS.map(|(_, name)| name);
+    let mut names = configured.chain(NEEDED_IN_PAUSE).chain(RECOVERY_TARGETS).chain(limits);
+    names.try_for_each(|name| server.setting(name).map(drop))
+}
+
+/// The term that the server knew when it lost biha, in a demotion or as a copy.
+pub fn last_term(dir: &DataDir) -> Option<Timeline> {
+    let content = fs::read(removal::kept_files(dir)?.join(paths::STATE)).ok()?;
+    image::decode_state(&content).ok().map(|state| state.term.0)
+}
 
 /// Where a standby gets its WAL.
 pub struct Upstream<'a> {
@@ -116,11 +154,16 @@ pub struct Standby {
     pub server: LocalServer,
     /// A superuser's session.
     pub session: Client,
+    login: Login,
     size: SegmentSize,
 }
 
 impl Standby {
     pub fn connect(dir: &DataDir, server: &LocalServer, superuser: Option<&str>) -> Result<Standby> {
+        if !matches!(dir.content, Content::Cluster(_)) {
+            return Err(refused(format!("\"{}\" is not a PostgreSQL data directory", dir.path.display()))
+                .hint("Name the standby's directory with -D."));
+        }
         if dir.biha {
             return Err(refused("this server is a member of a cluster")
                 .hint(format!("To see its state: {}", bihactl("status"))));
@@ -129,16 +172,24 @@ impl Standby {
             refused("the standby is not running")
                 .hint(format!("To start it: {}", server.pg_ctl().words("start")))
         })?;
-        let mut session = superuser_session(&steps::local_login(running, superuser))?;
+        let login = steps::local_login(running, superuser);
+        let mut session = superuser_session(&login)?;
         if !session.query_one("SELECT pg_is_in_recovery()", &[])?.get::<_, bool>(0) {
             return Err(refused("this server is not a standby: it accepts writes"));
         }
         let size = server.control_data()?.segment_size()?;
-        Ok(Standby { dir: dir.clone(), server: server.clone(), session, size })
+        Ok(Standby { dir: dir.clone(), server: server.clone(), session, login, size })
     }
 
     pub fn setting(&mut self, name: &str) -> Result<String> {
         Ok(self.session.query_one("SELECT current_setting($1)", &[&name])?.get(0))
+    }
+
+    pub fn is_streaming(&mut self) -> Result<bool> {
+        Ok(!self
+            .session
+            .query("SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'", &[])?
+            .is_empty())
     }
 
     pub fn replayed(&mut self) -> Result<Lsn> {

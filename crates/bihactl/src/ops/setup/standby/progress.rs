@@ -21,8 +21,7 @@ pub const DEFAULT_MAX_LAG: Duration = Duration::from_secs(300);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(7);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const LOCAL: &str = "\
-SELECT pg_get_wal_replay_pause_state() <> 'not paused', EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming'),
-       extract(epoch FROM clock_timestamp() - pg_last_xact_replay_timestamp())::float8";
+SELECT pg_get_wal_replay_pause_state() <> 'not paused', extract(epoch FROM clock_timestamp() - pg_last_xact_replay_timestamp())::float8";
 
 /// The state of a standby.
 #[derive(Debug, Serialize)]
@@ -90,8 +89,8 @@ pub fn check(
 impl Standby {
     pub fn progress(&mut self) -> Result<Progress> {
         let start = self.replayed()?;
-        let (is_paused, is_streaming): (bool, bool) =
-            self.session.query_one(LOCAL, &[]).map(|row| (row.get(0), row.get(1)))?;
+        let is_paused: bool = self.session.query_one(LOCAL, &[])?.get(0);
+        let is_streaming = self.is_streaming()?;
         let source = Source::of_standby(&self.setting("primary_conninfo")?)?;
         let hosts = Host::ask_all(source.as_ref(), &source.as_ref().map(Source::hosts).unwrap_or_default());
         let primary =
@@ -125,7 +124,7 @@ impl Standby {
             timeline: self.position(replayed)?.timeline,
             is_streaming,
             behind_bytes,
-            last_commit_seconds: self.session.query_one(LOCAL, &[])?.get(2),
+            last_commit_seconds: self.session.query_one(LOCAL, &[])?.get(1),
             fault,
         })
     }

@@ -1,12 +1,15 @@
 //! Decides whether a standby may be promoted. The proof is derived from the servers each time, so a repeated command needs no record of it.
 
 use std::fmt;
+use std::net::{IpAddr, ToSocketAddrs};
 
 use anyhow::Result;
-use biha_core::{Lsn, Position};
+use biha_core::{Lsn, Position, Timeline};
 
-use super::Standby;
 use super::source::{Host, State};
+use super::{Standby, last_term};
+use crate::node_files::NodeFiles;
+use crate::ops::setup::removal;
 use crate::wal::dump::WalDump;
 use crate::wal::records::Record;
 
@@ -18,10 +21,14 @@ pub const LAST_RECORD: u64 = 256;
 pub enum End {
     /// More may follow.
     Open,
-    /// A primary was shut down there, and may have started again.
+    /// A primary was shut down there, and may have started again. A failover manager may also have restarted it as a standby for a while.
     Shutdown,
+    /// That shutdown was for a move: `bihactl follow --demote` has preceded it, or the source streams from this standby now.
+    Handover,
     /// The archive has that shutdown too, with its [`demotion_mark`].
     Demotion,
+    /// This server's own cluster was demoted there, in favor of a site whose hosts are unknown.
+    OwnDemotion,
 }
 
 /// Why a standby may not be promoted.
@@ -34,6 +41,8 @@ pub enum Obstacle {
     Closed(String),
     Silent(String),
     NoShutdown,
+    NoHandover,
+    OtherSite,
 }
 
 impl fmt::Display for Obstacle {
@@ -47,9 +56,20 @@ impl fmt::Display for Obstacle {
             Obstacle::NoShutdown => {
                 f.write_str("the standby's WAL does not end with the shutdown of the source")
             }
+            Obstacle::NoHandover => f.write_str(
+                "the source does not stream from this standby, so it may be a standby only for a while",
+            ),
+            Obstacle::OtherSite => {
+                f.write_str("this site was demoted, and the other site may have taken over")
+            }
         }
     }
 }
+
+/// The value of `--accept` which says that nothing promotes the source again.
+pub const DEMOTION: &str = "demotion";
+/// The value of `--accept` which says that the other site has not taken over.
+pub const OTHER_SITE: &str = "other-site";
 
 /// What the operator has accepted.
 #[derive(Clone, Copy, Debug)]
@@ -87,33 +107,80 @@ pub fn judge(hosts: &[Host], replayed: Lsn, end: End, consent: Consent<'_>) -> O
             | State::Silent => None,
         }
     };
-    let primary_first =
-        hosts.iter().filter_map(of_host).min_by_key(|obstacle| !matches!(obstacle, Obstacle::Primary(_)));
-    // Without any host, only the archive can show that the shutdown was final.
-    let is_proven = end == End::Demotion || end == End::Shutdown && !hosts.is_empty();
-    primary_first.or((!is_proven && !consent.is_forced).then_some(Obstacle::NoShutdown))
+    let accepts = |wanted: &str| consent.accepted.iter().any(|name| name == wanted);
+    let of_wal = match end {
+        _ if consent.is_forced => None,
+        End::Demotion => None,
+        End::OwnDemotion => (!accepts(OTHER_SITE)).then_some(Obstacle::OtherSite),
+        End::Open => Some(Obstacle::NoShutdown),
+        // Without any host, only the archive can show that the shutdown was final.
+        End::Shutdown | End::Handover if hosts.is_empty() => Some(Obstacle::NoShutdown),
+        End::Shutdown => (!accepts(DEMOTION)).then_some(Obstacle::NoHandover),
+        End::Handover => None,
+    };
+    // An obstacle that the operator can accept must not hide one that the demotion removes.
+    hosts.iter().filter_map(of_host).chain(of_wal).min_by_key(|obstacle| match obstacle {
+        Obstacle::Primary(_) => 0,
+        Obstacle::Electable(_) | Obstacle::Ahead(_) => 1,
+        Obstacle::NoShutdown | Obstacle::OtherSite => 2,
+        Obstacle::Closed(_) | Obstacle::Silent(_) => 3,
+        Obstacle::NoHandover => 4,
+    })
 }
 
 impl Standby {
-    /// How the WAL ends that is replayed up to `replayed`.
-    pub fn end(&mut self, replayed: Lsn) -> Result<End> {
-        let Position { timeline, .. } = self.position(replayed)?;
+    /// The shutdown checkpoint that ends at `replayed`, if there is one.
+    pub fn shutdown_at(&self, replayed: Lsn) -> Result<Option<Position>> {
         let segment = self.size.ending_at(replayed);
-        let (file, start) = (self.size.file_name(timeline, segment), self.size.start(segment));
-        let from = start.max(Lsn(replayed.0.saturating_sub(LAST_RECORD)));
+        let file = self.size.file_name(self.position(replayed)?.timeline, segment);
+        let from = self.size.start(segment).max(Lsn(replayed.0.saturating_sub(LAST_RECORD)));
         let dump =
             WalDump::new(&self.server.tools, &self.dir.file("pg_wal"), from).until(replayed).in_file(&file);
         let mut shutdown = None;
         dump.list(|line| {
-            shutdown = Record::parse(line)
-                .filter(|record| record.kind() == "CHECKPOINT_SHUTDOWN")
-                .map(|record| record.start);
+            let record = Record::parse(line).filter(|record| record.kind() == "CHECKPOINT_SHUTDOWN");
+            // The file may be that of a later timeline, which begins with a copy of this WAL.
+            shutdown = record.and_then(|record| {
+                let timeline = record.description.split_once("; tli ")?.1.split(';').next()?.parse().ok()?;
+                Some(Position { timeline, lsn: record.start })
+            });
         })?;
-        let Some(checkpoint) = shutdown else { return Ok(End::Open) };
+        Ok(shutdown)
+    }
+
+    /// How the WAL ends whose last record is this shutdown checkpoint.
+    pub fn end(&mut self, shutdown: Option<Position>, hosts: &[(String, u16)]) -> Result<End> {
+        let Some(Position { timeline, lsn: checkpoint }) = shutdown else { return Ok(End::Open) };
+        let file = self.size.file_containing(timeline, checkpoint);
+        // A demotion proves that the demoted site accepts no writes, and says nothing about the other one.
+        if self.was_demoted_on(timeline) {
+            let knows_other_site = !self.setting("primary_conninfo")?.is_empty();
+            return Ok(if knows_other_site { End::Handover } else { End::OwnDemotion });
+        }
         let archived = self.archive()?.map(|archive| archive.try_read(&file)).transpose()?.flatten();
         let is_marked =
             archived.is_some_and(|content| content.ends_with(demotion_mark(checkpoint).as_bytes()));
-        Ok(if is_marked { End::Demotion } else { End::Shutdown })
+        if is_marked {
+            return Ok(End::Demotion);
+        }
+        let is_handover = self.last_config()?.is_some_and(|last| last.timeline == timeline)
+            || self.is_followed_by(hosts)?;
+        Ok(if is_handover { End::Handover } else { End::Shutdown })
+    }
+
+    /// Whether one of these hosts streams from this standby.
+    fn is_followed_by(&mut self, hosts: &[(String, u16)]) -> Result<bool> {
+        let sql = "SELECT client_addr FROM pg_stat_replication WHERE state = 'streaming' AND client_addr IS NOT NULL";
+        let clients = Vec::from_iter(self.session.query(sql, &[])?.iter().map(|row| row.get::<_, IpAddr>(0)));
+        let mut addresses = hosts.iter().flat_map(ToSocketAddrs::to_socket_addrs).flatten();
+        Ok(addresses.any(|address| clients.contains(&address.ip())))
+    }
+
+    /// A demotion leaves the member's files with service mode, which a copy has only if it was made during maintenance.
+    fn was_demoted_on(&self, timeline: Timeline) -> bool {
+        let files = removal::kept_files(&self.dir).and_then(|kept| NodeFiles::read(&kept));
+        files.is_some_and(|files| files.config.settings.service_mode)
+            && last_term(&self.dir) >= Some(timeline)
     }
 }
 
@@ -147,7 +214,7 @@ mod tests {
 
     #[test]
     fn nothing_excuses_a_primary() {
-        for end in [End::Open, End::Shutdown, End::Demotion] {
+        for end in [End::Open, End::Shutdown, End::Handover, End::Demotion, End::OwnDemotion] {
             for is_forced in [false, true] {
                 let found = obstacle(&[State::Silent, State::Primary(HERE)], end, is_forced, &["host:db1:1"]);
                 assert_eq!(found, Some(Obstacle::Primary("db1:1".to_owned())));
@@ -159,16 +226,31 @@ mod tests {
     fn a_planned_promotion_needs_all_wal_and_every_host() {
         let planned = |states: &[State], end| obstacle(states, end, false, &[]);
         let first = || "db0:1".to_owned();
-        assert_eq!(planned(&[State::Standby(HERE), State::Standby(Lsn(1))], End::Shutdown), None);
+        assert_eq!(planned(&[State::Standby(HERE), State::Standby(Lsn(1))], End::Handover), None);
         assert_eq!(planned(&[State::Standby(HERE)], End::Open), Some(Obstacle::NoShutdown));
-        assert_eq!(planned(&[State::InServiceMode(HERE), State::Standby(HERE)], End::Shutdown), None);
-        assert_eq!(planned(&[State::InServiceMode(HERE)], End::Shutdown), Some(Obstacle::Electable(first())));
-        assert_eq!(planned(&[], End::Shutdown), Some(Obstacle::NoShutdown));
+        assert_eq!(planned(&[State::InServiceMode(HERE), State::Standby(HERE)], End::Handover), None);
+        assert_eq!(planned(&[State::InServiceMode(HERE)], End::Handover), Some(Obstacle::Electable(first())));
+        assert_eq!(planned(&[], End::Handover), Some(Obstacle::NoShutdown));
         assert_eq!(planned(&[State::Standby(Lsn(101))], End::Demotion), Some(Obstacle::Ahead(first())));
         assert_eq!(planned(&[State::Electable], End::Demotion), Some(Obstacle::Electable(first())));
-        assert_eq!(planned(&[State::Silent], End::Shutdown), Some(Obstacle::Silent(first())));
+        assert_eq!(planned(&[State::Silent], End::Handover), Some(Obstacle::Silent(first())));
         assert_eq!(planned(&[State::Silent, State::Closed], End::Demotion), None);
-        assert_eq!(obstacle(&[State::Silent], End::Shutdown, false, &["host:db0:1"]), None);
+        assert_eq!(obstacle(&[State::Silent], End::Handover, false, &["host:db0:1"]), None);
+    }
+
+    #[test]
+    fn a_source_that_is_merely_a_standby_needs_consent() {
+        let stopped = |accepted| obstacle(&[State::Standby(HERE)], End::Shutdown, false, accepted);
+        assert_eq!(stopped(&[]), Some(Obstacle::NoHandover));
+        assert_eq!(stopped(&[DEMOTION]), None);
+    }
+
+    #[test]
+    fn a_demoted_site_needs_consent_to_take_its_demotion_back() {
+        let own = |states: &[State], accepted| obstacle(states, End::OwnDemotion, false, accepted);
+        assert_eq!(own(&[State::Standby(HERE)], &[]), Some(Obstacle::OtherSite));
+        assert_eq!(own(&[], &[OTHER_SITE]), None);
+        assert_eq!(own(&[State::Silent], &[OTHER_SITE]), Some(Obstacle::Silent("db0:1".to_owned())));
     }
 
     #[test]

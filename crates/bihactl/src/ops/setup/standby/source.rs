@@ -64,6 +64,13 @@ impl Source {
         self.parameters.to_conninfo()
     }
 
+    /// The same hosts, of which none needs to be a primary.
+    pub fn conninfo_of_any_host(&self) -> String {
+        let mut parameters = self.parameters.clone();
+        parameters.set("target_session_attrs", "any");
+        parameters.to_conninfo()
+    }
+
     /// A session on the host that accepts writes, or else on any host.
     pub fn connect(&self) -> Result<Client> {
         let hosts = Host::ask_all(Some(self), &self.login.hosts);
