@@ -1,8 +1,9 @@
 //! One cluster grows old: seeded random procedures of an operator are applied to it while an application writes.
 //!
-//! After each step the rows and the settings agree with a model, a random retained point in time is restored, and `bihactl doctor` passes
+//! After each step the rows, the [other objects](inventory) and the settings agree with a model, a random retained point in time is restored, and `bihactl doctor` passes
 //! once its remedies are applied. During some steps the backup repository is unavailable for a while. `SEED` and `STEPS` repeat a run.
 
+mod inventory;
 mod ledger;
 mod life;
 mod procedures;
@@ -23,7 +24,7 @@ use self::repository::Tool;
 use crate::restore_in_place::restore_lines;
 
 /// A procedure occurs as often as it is listed.
-const RANDOM_PROCEDURES: [Procedure; 16] = [
+const RANDOM_PROCEDURES: [Procedure; 21] = [
     Backup,
     Backup,
     Backup,
@@ -36,15 +37,22 @@ const RANDOM_PROCEDURES: [Procedure; 16] = [
     SaveSettings,
     ApplySettings,
     ArchiveOutage,
+    Database,
+    Database,
+    Prepare,
+    ChangeLimits,
     RestoreInPlace,
     RestoreInPlace,
+    RestoreAndUndo,
     RestoreLostCluster,
     OffAndOn,
 ];
 
 fn grow_old(name: &str, tool: Tool, seed: u64, procedures: &[Procedure]) {
+    require(Need::Mounts);
     let builder =
-        Cluster::builder().small_segments().not_compared("the nodes are compared before they leave");
+        if seed % 4 >= 2 { Cluster::builder().nodes(2).referee_with_wal() } else { Cluster::builder() };
+    let builder = builder.small_segments().not_compared("the nodes are compared before they leave");
     run(name, builder, &restore_lines(), |cluster, figures| {
         let mut life = Life::begin(cluster, tool, seed)?;
         for (index, procedure) in procedures.iter().enumerate() {
@@ -71,12 +79,22 @@ fn pgbackrest() -> Tool {
 
 #[test]
 fn a_short_life_with_a_plain_archive() {
-    grow_old(test_name!(), Tool::Plain, 1, &[Failover, Backup, RestoreLostCluster, OffAndOn]);
+    grow_old(
+        test_name!(),
+        Tool::Plain,
+        1,
+        &[Database, Prepare, Failover, Backup, Database, RestoreLostCluster, OffAndOn],
+    );
 }
 
 #[test]
 fn a_short_life_with_pgbackrest() {
-    grow_old(test_name!(), pgbackrest(), 2, &[SaveSettings, Backup, RestoreInPlace, ApplySettings, Backup]);
+    grow_old(
+        test_name!(),
+        pgbackrest(),
+        2,
+        &[SaveSettings, ChangeLimits, Backup, RestoreAndUndo, RestoreInPlace, ApplySettings, Backup],
+    );
 }
 
 /// Odd numbers use a plain archive, and have a major upgrade. Debian 12's pgBackRest supports no later PostgreSQL.

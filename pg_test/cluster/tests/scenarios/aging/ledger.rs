@@ -42,10 +42,13 @@ impl Model {
         self.in_doubt.extend(lost.map(|(id, _)| id));
     }
 
-    /// A restore has replaced all rows up to the end of this timeline.
-    pub fn note_restore(&mut self, timeline: u32, rows: &Rows) {
-        self.settled.clone_from(rows);
-        self.acknowledged.retain(|_, written_on| *written_on > timeline);
+    /// A restore has replaced all rows up to the end of this timeline. Returns those rows.
+    pub fn note_restore(&mut self, timeline: u32, rows: &Rows) -> Rows {
+        let mut replaced = std::mem::replace(&mut self.settled, rows.clone());
+        replaced.extend(
+            self.acknowledged.extract_if(.., |_, written_on| *written_on <= timeline).map(|(id, _)| id),
+        );
+        replaced
     }
 
     pub fn compare(&mut self, found: &Rows) -> Result<()> {
@@ -69,7 +72,7 @@ pub struct Ledger {
 
 impl Ledger {
     pub fn start(leader: &Node, addresses: Vec<Address>) -> Result<Ledger> {
-        leader.query("CREATE TABLE ledger (id bigint PRIMARY KEY, filler text)")?;
+        leader.query("CREATE TABLE ledger (id bigint PRIMARY KEY, filler text) TABLESPACE space")?;
         let (model, is_stopped) = (Arc::<Mutex<Model>>::default(), Arc::<AtomicBool>::default());
         let (shared, stop) = (model.clone(), is_stopped.clone());
         let thread = thread::spawn(move || {

@@ -12,17 +12,20 @@ use biha_cluster_tests::random::Random;
 use biha_cluster_tests::run::{both_streams, output, run};
 use biha_cluster_tests::wait::wait_until;
 
+use super::inventory::{self, Inventory, LOSSES, OBJECTS, TIME_ZONE};
 use super::ledger::{Ledger, Rows, rows_of};
 use super::procedures::Procedure;
-use super::repository::{Repository, Tool, set_available, typed};
+use super::repository::{Destination, Repository, Tool, set_available, typed};
 use crate::common::{LONG_ENOUGH, expect_exit, make_leader};
+use crate::in_place_upgrade::commands::change_nodes;
 use crate::manual::recipe;
-use crate::point_in_time::query_locally;
 
 /// A point in time to which the cluster can return.
 #[derive(Clone)]
 pub struct Point {
+    /// The time in the cluster's time zone, with its offset.
     pub time: String,
+    pub objects: String,
     pub rows: Rows,
     pub work_mem: String,
     /// The backups that lie in the history of this point.
@@ -33,6 +36,8 @@ pub struct Life<'a> {
     pub cluster: &'a mut Cluster,
     pub repository: Repository,
     pub ledger: Ledger,
+    pub inventory: Inventory,
+    pub referee: Option<Node>,
     pub random: Random,
     pub is_synchronous: bool,
     /// The host of the restores that only check a point.
@@ -52,12 +57,23 @@ pub struct Life<'a> {
 
 impl<'a> Life<'a> {
     pub fn begin(cluster: &'a mut Cluster, tool: Tool, seed: u64) -> Result<Life<'a>> {
-        let look = cluster.next_node()?;
+        let (look, publisher) = (cluster.next_node()?, cluster.next_node()?);
+        change_nodes(cluster, |node| {
+            inventory::mount_tablespace(node)?;
+            node.stop(StopMode::Fast)
+        })?;
+        cluster.nodes().iter().try_for_each(Node::start)?;
+        // The set-up of the repository restarts the nodes.
+        let parameters =
+            format!("bihactl settings set -D /data/pg timezone={TIME_ZONE} max_prepared_transactions=2");
+        run(&mut typed(cluster, cluster.settle()?, &parameters))?;
         let is_synchronous = !seed.is_multiple_of(3);
         if is_synchronous {
             cluster.settle()?.biha("SELECT biha.set_durability('node')")?;
         }
         let repository = Repository::set_up(cluster, tool)?;
+        let inventory = Inventory::create(cluster, publisher)?;
+        let referee = cluster.servers().nth(cluster.nodes().len()).cloned();
         let leader = cluster.settle()?;
         let (ledger, work_mem) =
             (Ledger::start(leader, cluster.addresses())?, leader.value("SHOW work_mem")?);
@@ -65,6 +81,8 @@ impl<'a> Life<'a> {
             cluster,
             repository,
             ledger,
+            inventory,
+            referee,
             random: Random::new(!seed),
             is_synchronous,
             look,
@@ -145,6 +163,7 @@ impl<'a> Life<'a> {
     /// Compares every node with the model, and notes the present as a point.
     fn compare(&mut self) -> Result<()> {
         self.ledger.wait_write()?;
+        self.inventory.check(self.cluster, self.cluster.settle()?)?;
         let mut model = self.ledger.pause();
         let leader = self.cluster.settle()?;
         let rows = rows_of(leader)?;
@@ -158,6 +177,7 @@ impl<'a> Life<'a> {
         let time = leader.value("SELECT clock_timestamp()")?;
         self.points.push(Point {
             time,
+            objects: self.inventory.objects.clone(),
             rows,
             work_mem: self.work_mem.clone(),
             backups: self.backups.clone(),
@@ -176,20 +196,28 @@ impl<'a> Life<'a> {
         (!retained.is_empty()).then(|| retained.swap_remove((number % retained.len() as u64) as usize))
     }
 
-    /// Runs a command that restores a point, first with the backup that the manual's command chooses. Follows the hints of a refusal.
-    pub fn restore(&mut self, node: &Node, command: &str, point: &Point, usable: &String) -> Result<()> {
+    /// Runs a command that restores a point, first with the backup that the manual's command chooses. Follows the hints of a refusal, and
+    /// returns the output.
+    pub fn restore(
+        &mut self,
+        node: &Node,
+        command: &str,
+        destination: Destination,
+        point: &Point,
+        usable: &String,
+    ) -> Result<String> {
         eprintln!("  {} to {}", command.split(" -D").next().unwrap_or_default(), point.time);
-        let mut named = None;
-        for _ in 0..6 {
-            let script = format!(
-                "{command} --from-backup '{}' --target-time '{}'",
-                self.repository.command(named)?,
-                point.time
-            );
+        let (mut named, mut accepted) = (None, String::new());
+        for _ in 0..8 {
+            let from_backup = self.repository.command(named, destination)?;
+            // A backup tool that gets the time would read it in its own zone.
+            let time =
+                if from_backup.contains("%t") { &point.time } else { point.time.trim_end_matches("+05:45") };
+            let script = format!("{command} --from-backup '{from_backup}' --target-time '{time}'{accepted}");
             let ended = output(&mut typed(self.cluster, node, &script))?;
             let said = both_streams(&ended);
             if ended.status.success() {
-                return Ok(());
+                return Ok(said);
             } else if self.end_outage()? {
                 self.repetitions += 1;
                 self.archive_all().ok();
@@ -202,6 +230,8 @@ impl<'a> Life<'a> {
                 said.lines().find_map(|line| line.split_once("run this and repeat the command: "))
             {
                 run(&mut typed(self.cluster, node, removal))?;
+            } else if let Some(more) = acceptances(&said).filter(|more| !accepted.contains(more)) {
+                accepted += &more;
             } else if named.is_none() && is_wrong_backup(&said) {
                 self.refused_backups += 1;
                 named = Some(usable);
@@ -215,17 +245,21 @@ impl<'a> Life<'a> {
     fn check_random_point(&mut self) -> Result<()> {
         let Some((point, usable)) = self.random_point() else { return Ok(()) };
         let look = self.look.clone();
-        self.restore(
-            &look,
-            &format!("bihactl restore -D /data/pg -U postgres -p {}", look.address.port),
-            &point,
-            &usable,
-        )?;
-        let [rows, work_mem] =
-            ["SELECT id FROM ledger", "SHOW work_mem"].map(|sql| query_locally(self.cluster, &look, sql));
+        let command = format!("bihactl restore -D /data/pg -U postgres -p {}", look.address.port);
+        let said = self.restore(&look, &command, Destination::Beside, &point, &usable)?;
+        let psql = said.lines().find_map(|line| line.split_once("To connect: ")).context("no psql")?.1;
+        let query = |database: &str, sql: &str| {
+            run(&mut typed(self.cluster, &look, &format!("{psql} -XAt -d {database} -c '{sql}'")))
+        };
+        let [rows, work_mem, objects, scratch] =
+            ["SELECT id FROM ledger", "SHOW work_mem", OBJECTS, "INSERT INTO scratch DEFAULT VALUES"]
+                .map(|sql| query("postgres", sql));
+        let marks = point.objects.contains("extra").then(|| query("extra", "SELECT n FROM marks"));
         look.stop(StopMode::Immediate)?;
+        marks.transpose().and(scratch)?;
+        let (work_mem, objects) = (work_mem?.trim().to_owned(), objects?.trim().to_owned());
+        ensure!(objects == point.objects, "the objects are {objects} instead of {}", point.objects);
         let rows = rows?.lines().map(str::parse).collect::<Result<Rows, _>>()?;
-        let work_mem = work_mem?;
         let differences = Vec::from_iter(rows.symmetric_difference(&point.rows));
         ensure!(differences.is_empty(), "these rows differ at {}: {differences:?}", point.time);
         ensure!(
@@ -235,7 +269,7 @@ impl<'a> Life<'a> {
             point.time
         );
         self.restored_points += 1;
-        Ok(fs::remove_dir_all(&look.data)?)
+        Ok([look.data.with_extension("space"), look.data].iter().try_for_each(fs::remove_dir_all)?)
     }
 
     /// Applies the remedies of the problems that the procedures may cause. Any other problem must end by itself.
@@ -244,8 +278,13 @@ impl<'a> Life<'a> {
         wait_until("doctor to pass", LONG_ENOUGH, || {
             let leader = self.cluster.leader()?.clone();
             let ended = output(&mut typed(self.cluster, &leader, "bihactl doctor -D /data/pg"))?;
-            let codes: Vec<String> =
-                leader.biha("SELECT code FROM biha.problems()")?.into_iter().flatten().flatten().collect();
+            // The test advances its slot without a connection.
+            let codes: Vec<String> = leader
+                .biha("SELECT code FROM biha.problems() WHERE code <> 'slot_unused'")?
+                .into_iter()
+                .flatten()
+                .flatten()
+                .collect();
             let has = |wanted: &[&str]| codes.iter().any(|code| wanted.contains(&code.as_str()));
             if has(&["backup_needed", "upgrade_task"]) && !std::mem::replace(&mut has_backed_up, true) {
                 self.back_up()?;
@@ -268,13 +307,15 @@ impl<'a> Life<'a> {
         let leader = make_leader(self.cluster, 1)?;
         expect_exit(self.cluster, self.cluster.settle()?, &["verify"], 0)?;
         for (id, command) in recipe("remove-cluster").commands() {
-            run(&mut typed(self.cluster, self.cluster.node(id), &command)).context(command)?;
+            let host = self.cluster.servers().find(|server| server.id == id).context("no such host")?;
+            run(&mut typed(self.cluster, host, &command)).context(command)?;
         }
         self.ledger.wait_write()?;
         let mut model = self.ledger.pause();
         model.compare(&rows_of(leader)?)?;
         ensure!(leader.value("SHOW work_mem")? == self.work_mem, "the server has lost the cluster parameter");
-        self.archive_all_without_biha(leader)
+        self.archive_all_without_biha(leader)?;
+        self.inventory.publisher.stop(StopMode::Fast)
     }
 
     fn archive_all_without_biha(&self, server: &Node) -> Result<()> {
@@ -286,6 +327,13 @@ impl<'a> Life<'a> {
             LONG_ENOUGH,
         )
     }
+}
+
+/// The options that a refusal asks for, as far as the operator expects those losses.
+pub fn acceptances(said: &str) -> Option<String> {
+    let options = LOSSES.map(|loss| format!(" --accept {loss}"));
+    Some(String::from_iter(options.into_iter().filter(|option| said.contains(option.trim()))))
+        .filter(|text| !text.is_empty())
 }
 
 /// bihactl asks for another backup, or pgBackRest has none that ends a whole second before the target.

@@ -2,16 +2,19 @@
 
 use std::fs;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::provision;
-use biha_cluster_tests::run::run;
+use biha_cluster_tests::run::{both_streams, output, run};
 
-use super::life::Life;
-use super::repository::{set_available, typed};
+use super::ledger::Rows;
+use super::life::{Life, acceptances};
+use super::repository::{Destination, set_available, typed};
 use crate::common::{LONG_ENOUGH, expect_exit};
 use crate::in_place_upgrade::commands::{Commands, allow_earlier_release, change_nodes, new_bindir};
 use crate::manual::recipe;
+
+const RESTART: &str = "bihactl restart -D /data/pg --rolling --if-pending";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Procedure {
@@ -25,7 +28,15 @@ pub enum Procedure {
     ApplySettings,
     /// The archive is unavailable across a failover.
     ArchiveOutage,
+    /// Creates a database, or drops it.
+    Database,
+    /// Prepares a transaction, or commits it.
+    Prepare,
+    /// Raises or lowers limits that standbys and restores must match.
+    ChangeLimits,
     RestoreInPlace,
+    /// A restore in place is taken back with the command that it has printed.
+    RestoreAndUndo,
     /// All nodes are lost, and a new cluster begins at an earlier point.
     RestoreLostCluster,
     OffAndOn,
@@ -42,7 +53,8 @@ impl Procedure {
 impl Life<'_> {
     pub fn perform(&mut self, procedure: Procedure) -> Result<()> {
         let leader = self.cluster.settle()?.clone();
-        let follower = self.cluster.others(leader.id)[self.random.index(2)].clone();
+        let followers = self.cluster.others(leader.id);
+        let follower = followers[self.random.index(followers.len())].clone();
         match procedure {
             Procedure::Backup => self.back_up(),
             Procedure::Failover => self.fail_over(&leader),
@@ -69,10 +81,19 @@ impl Life<'_> {
                     return self.perform(Procedure::SaveSettings);
                 };
                 self.work_mem = saved;
-                self.type_on(&leader, "bihactl settings apply -D /data/pg -f cluster.conf")
+                self.type_on(&leader, "bihactl settings apply -D /data/pg -f cluster.conf")?;
+                self.type_on(&leader, RESTART)
             }
             Procedure::ArchiveOutage => self.fail_over_without_archive(&leader),
-            Procedure::RestoreInPlace => self.restore_in_place(&leader),
+            Procedure::Database => self.inventory.create_or_drop_database(&leader),
+            Procedure::Prepare => self.inventory.prepare_or_commit(&leader),
+            Procedure::ChangeLimits => {
+                let (connections, prepared) = (self.random.between(60, 200), self.random.between(1, 9));
+                let limits = format!("max_connections={connections} max_prepared_transactions={prepared}");
+                self.type_on(&leader, &format!("bihactl settings set -D /data/pg {limits} && {RESTART}"))
+            }
+            Procedure::RestoreInPlace => self.restore_in_place(&leader, false),
+            Procedure::RestoreAndUndo => self.restore_in_place(&leader, true),
             Procedure::RestoreLostCluster => self.restore_lost_cluster(&leader),
             Procedure::OffAndOn => {
                 self.type_on(&leader, &(recipe("off").script() + " -D /data/pg --yes"))?;
@@ -115,16 +136,38 @@ impl Life<'_> {
         failed_over
     }
 
-    fn restore_in_place(&mut self, leader: &Node) -> Result<()> {
+    fn restore_in_place(&mut self, leader: &Node, is_undone: bool) -> Result<()> {
         let Some((point, usable)) = self.random_point() else { return self.back_up() };
         // An attempt that an outage has stopped may have ended a term too.
-        self.restore(leader, "bihactl restore --in-place -D /data/pg --yes", &point, &usable)?;
+        let command = "bihactl restore --in-place -D /data/pg --yes";
+        let said = self.restore(leader, command, Destination::Beside, &point, &usable)?;
+        let discarded = self.note_restore(leader, &point.rows)?;
+        self.inventory.needs_new_consumers = true;
+        if !is_undone {
+            (self.backups, self.inventory.objects) = (point.backups, point.objects);
+            return Ok(());
+        }
+        self.end_outage()?;
+        self.ledger.wait_write()?;
+        self.cluster.settle()?;
+        self.archive_all()?;
+        let undo =
+            said.lines().find_map(|line| line.split_once("To undo the restore: ")).context("no undo")?.1;
+        let first = output(&mut typed(self.cluster, leader, &format!("{undo} --yes")))?;
+        if !first.status.success() {
+            let said = both_streams(&first);
+            let accepted = acceptances(&said).with_context(|| format!("{undo}: {said}"))?;
+            self.type_on(leader, &format!("{undo} --yes{accepted}"))?;
+        }
+        self.note_restore(leader, &discarded).map(drop)
+    }
+
+    /// Returns the rows that the restore has replaced.
+    fn note_restore(&self, leader: &Node, rows: &Rows) -> Result<Rows> {
         let history =
             fs::read_to_string(leader.data.join(format!("pg_wal/{:08X}.history", leader.timeline()?)))?;
         let restored = biha_core::wal::history::last_restored(leader.timeline()?, &history).unwrap_or(0);
-        self.ledger.pause().note_restore(restored, &point.rows);
-        self.backups = point.backups;
-        Ok(())
+        Ok(self.ledger.pause().note_restore(restored, rows))
     }
 
     fn restore_lost_cluster(&mut self, leader: &Node) -> Result<()> {
@@ -132,7 +175,12 @@ impl Life<'_> {
         self.despite_outage(|life| life.archive_all())?;
         let (timeline, nodes) = (leader.timeline()?, self.cluster.nodes().to_vec());
         // No follower may be left to take over.
-        self.cluster.others(leader.id).into_iter().chain([leader]).try_for_each(destroy)?;
+        self.cluster
+            .others(leader.id)
+            .into_iter()
+            .chain([leader])
+            .chain(&self.referee)
+            .try_for_each(destroy)?;
         let first = self.cluster.node(1).clone();
         let init = provision::bihactl(self.cluster, "init", &first);
         let options = init.get_args().map(|word| word.to_string_lossy()).skip_while(|word| word != "init");
@@ -141,19 +189,27 @@ impl Life<'_> {
             Vec::from_iter(options).join(" "),
             first.log.display()
         );
-        self.restore(&first, &command, &point, &usable)?;
+        self.restore(&first, &command, Destination::NewHost, &point, &usable)?;
         self.ledger.pause().note_restore(timeline, &point.rows);
         (self.backups, self.work_mem) = (point.backups, point.work_mem);
-        nodes.iter().filter(|node| node.id != first.id).try_for_each(|node| self.add(node))
+        (self.inventory.objects, self.inventory.needs_new_consumers) = (point.objects, true);
+        nodes.iter().filter(|node| node.id != first.id).try_for_each(|node| self.add(node))?;
+        self.referee
+            .iter()
+            .try_for_each(|referee| provision::add_referee(self.cluster, referee, "referee_with_wal"))
     }
 
     /// No backup of the old version can be restored afterwards, and the saved settings name the old archive.
     fn upgrade(&mut self, leader: &Node) -> Result<()> {
+        if self.inventory.has_prepared_transaction() {
+            self.inventory.prepare_or_commit(leader)?;
+        }
+        self.inventory.remove_consumers(leader)?;
         allow_earlier_release(leader)?;
         self.archive_all()?;
         let [archive, restore] = self.repository.begin_generation()?;
         let mut commands = Commands::default();
-        for node in self.cluster.nodes() {
+        for node in self.cluster.servers() {
             let options = ["--archive-command", &archive, "--restore-command", &restore];
             commands.start(self.cluster, node, if node.id == leader.id { &options } else { &[] })?;
         }
@@ -162,7 +218,7 @@ impl Life<'_> {
             node.bindir = new_bindir();
             Ok(())
         })?;
-        self.look.bindir = new_bindir();
+        self.referee.iter_mut().chain([&mut self.look]).for_each(|node| node.bindir = new_bindir());
         self.saved_work_mem = None;
         expect_exit(self.cluster, self.cluster.settle()?, &["status", "--wait"], 0)?;
         self.back_up()
@@ -173,5 +229,9 @@ impl Life<'_> {
 fn destroy(node: &Node) -> Result<()> {
     node.kill_all()?;
     fs::remove_file(node.data.with_file_name(format!("sockets/.s.PGSQL.{}.lock", node.address.port)))?;
+    // The directory of the volume stays, because it is a mount's source.
+    for entry in fs::read_dir(node.data.with_extension("space")).into_iter().flatten() {
+        fs::remove_dir_all(entry?.path())?;
+    }
     Ok(fs::remove_dir_all(&node.data)?)
 }

@@ -29,6 +29,15 @@ pub enum Tool {
     PgBackRest(PathBuf),
 }
 
+/// Where a restore puts a backup.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Destination {
+    /// Beside the members, so the tablespace is relocated. The copy has no configuration files, like a backup on Debian.
+    Beside,
+    /// On a new host. The operator has saved the configuration files.
+    NewHost,
+}
+
 /// Types a command of the manual on a node's host.
 pub fn typed(cluster: &Cluster, node: &Node, command: &str) -> std::process::Command {
     let command = command.replace("pgbackrest --", &format!("{}/pgbackrest --", cluster.directory.display()));
@@ -77,6 +86,9 @@ impl Repository {
                 recipe("pgbackrest-setup").script()
             }
         };
+        // A single node has no rolling restart, so it is created with archive_mode.
+        let script =
+            if cluster.nodes().len() == 1 { script.replace("bihactl restart", "true") } else { script };
         run(&mut typed(cluster, cluster.settle()?, &script))?;
         Ok(repository)
     }
@@ -108,7 +120,9 @@ impl Repository {
                 run(&mut typed(
                     cluster,
                     leader,
-                    &format!("pg_basebackup -N -X none -c fast -D repository/{name}"),
+                    &format!(
+                        "pg_basebackup -N -X none -c fast -D repository/{name} -T $PWD/space=$PWD/repository/{name}.space"
+                    ),
                 ))?;
                 name
             }
@@ -134,7 +148,8 @@ impl Repository {
             return Ok(());
         }
         while self.backups.len() > RETAINED_BACKUPS {
-            fs::remove_dir_all(self.directory.join(self.backups.remove(0)))?;
+            let backup = self.directory.join(self.backups.remove(0));
+            [backup.with_extension("space"), backup].iter().try_for_each(fs::remove_dir_all)?;
         }
         // After a step back in time, the newer backup can begin at the lower position.
         let mut starts = Vec::new();
@@ -153,17 +168,33 @@ impl Repository {
     }
 
     /// The value of `--from-backup`. Without a name it is what the manual shows, which may choose a backup that does not lead to the target.
-    pub fn command(&self, name: Option<&String>) -> Result<String> {
-        Ok(match (&self.tool, name) {
+    pub fn command(&self, name: Option<&String>, destination: Destination) -> Result<String> {
+        let is_beside = destination == Destination::Beside;
+        let command = match (&self.tool, name) {
             (Tool::Plain, _) => {
-                let name = name.or(self.backups.last()).context("no backup")?;
-                format!("cp -a {}/{name}/. %d", self.directory.display())
+                let backup = self.directory.join(name.or(self.backups.last()).context("no backup")?);
+                let space =
+                    if is_beside { "%d.space".into() } else { self.directory.with_file_name("space") };
+                let (backup, space) = (backup.display(), space.display());
+                format!(
+                    "cp -a {backup}/. %d && cp -a {backup}.space/. {space} && ln -sfn {space} %d/pg_tblspc/*"
+                )
             }
-            (Tool::PgBackRest(_), Some(name)) => {
-                format!("pgbackrest --stanza=main --pg1-path=%d --set={name} restore")
+            (Tool::PgBackRest(_), name) => {
+                let command = match name {
+                    Some(name) => format!("pgbackrest --stanza=main --pg1-path=%d --set={name} restore"),
+                    None => {
+                        recipe("pgbackrest-target").text.split('\'').nth(1).context("no command")?.to_owned()
+                    }
+                };
+                command + if is_beside { " --tablespace-map=space=%d.space" } else { "" }
             }
-            (Tool::PgBackRest(_), None) => {
-                recipe("pgbackrest-target").text.split('\'').nth(1).context("no command")?.to_owned()
+        };
+        Ok(match destination {
+            Destination::Beside => command + " && rm %d/postgresql.conf %d/pg_hba.conf %d/pg_ident.conf",
+            // bihactl does not delete what a refused backup has put outside the data directory.
+            Destination::NewHost => {
+                format!("rm -rf {}/PG_* && {command}", self.directory.with_file_name("space").display())
             }
         })
     }
