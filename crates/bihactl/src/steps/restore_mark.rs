@@ -2,7 +2,7 @@
 //! interrupted run resumes with it.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use biha_core::{ClusterConfig, Level, Member, Mode, NodeId, Timeline, WhenUnavailable};
@@ -25,6 +25,9 @@ pub struct Mark {
     pub command: String,
     /// Where its recovery shall stop.
     pub target: Option<Target>,
+    /// The tablespaces that this command has written to `%d.NAME`, which are deleted with the copy.
+    #[serde(default)]
+    pub tablespaces: Vec<PathBuf>,
     /// Was its recovery begun? Then it has ended when recovery.signal is gone.
     pub begun: bool,
     /// The timeline of that recovery.
@@ -164,6 +167,7 @@ mod tests {
         let mark = Mark {
             command: "a \"b\"\n%d".into(),
             target: Some(Target { point: Point::Lsn(Lsn(7)), is_exclusive: true }),
+            tablespaces: vec!["/data/pg.space".into()],
             begun: true,
             timeline: Some(4),
             unchecked: Some(UncheckedRecovery { first_segment: "0".repeat(24), wants_all_wal: true }),

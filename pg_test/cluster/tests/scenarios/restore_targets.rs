@@ -238,3 +238,33 @@ fn a_foreign_timeline_in_the_archive_is_a_problem() {
         wait_severity(leader, Code::ForeignTimeline, "", || Ok(()))
     });
 }
+
+/// Like pgBackRest, this backup's command refuses a directory that is in use.
+#[test]
+fn a_relocated_tablespace_is_deleted_with_its_copy() {
+    let archive = Archive::make().expect("the archive's directory");
+    run(test_name!(), archiving(&archive, Cluster::builder().nodes(1)), &fault_lines(), |cluster, _| {
+        let (look, leader) = (cluster.next_node()?, cluster.settle()?);
+        let typed = |node, command: &str| output(&mut manual::shell(cluster, node, command));
+        typed(leader, "mkdir space")?;
+        leader.query(&format!("CREATE TABLESPACE space LOCATION '{}/space'", cluster.directory.display()))?;
+        leader.query("CREATE TABLE t TABLESPACE space AS SELECT 1 AS n")?;
+        let early = leader.value("SELECT clock_timestamp()")?;
+        fill_segment(leader)?;
+        typed(leader, "pg_basebackup -U postgres -c fast -D backup -T $PWD/space=$PWD/backup.space")?;
+        archive_all(&archive, leader)?;
+        let restore = format!(
+            "bihactl restore -D /data/pg -U postgres -p {} --from-backup \
+             'cp -a backup/. %d && mkdir %d.space && cp -a backup.space/. %d.space && ln -sfn %d.space %d/pg_tblspc/*'",
+            look.address.port
+        );
+        let said = both_streams(&typed(&look, &format!("{restore} --target-time '{early}'"))?);
+        ensure!(said.contains("Name an older backup"), "{said}");
+        let said = both_streams(&typed(&look, &restore)?);
+        let (_, removal) =
+            said.lines().find_map(|line| line.split_once("to remove it: ")).context(said.clone())?;
+        run_program(&mut manual::shell(cluster, &look, removal))?;
+        ensure!(!look.data.with_extension("space").exists(), "the tablespace remains");
+        Ok(())
+    });
+}

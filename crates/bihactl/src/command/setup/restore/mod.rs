@@ -138,12 +138,13 @@ fn restore_standalone(args: &Restore, restoration: &Restoration<'_>, port: u16) 
     receipt.write()?;
     Mark::remove(&dir.path)?;
 
-    if let Some(former_cluster) = former_cluster {
+    if let Some(former_cluster) = &former_cluster {
         let disabled: Vec<&str> =
             isolation.iter().map(|(name, _)| *name).filter(|name| *name != "port").collect();
         former_cluster.inherited.tell(Successor::Standalone, &disabled);
     }
-    print_next_steps(&server, &dir.path, &restoration.user)?;
+    let tablespaces = former_cluster.map(|mark| mark.tablespaces).unwrap_or_default();
+    print_next_steps(&server, &tablespaces, &restoration.user)?;
     if !is_exact {
         return Err(incomplete("the server runs, but some of its files are newer than the rewind"));
     }
@@ -173,7 +174,8 @@ fn log_file(args: &Restore, pgdata: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-fn print_next_steps(server: &LocalServer, pgdata: &Path, user: &str) -> Result<()> {
+fn print_next_steps(server: &LocalServer, tablespaces: &[PathBuf], user: &str) -> Result<()> {
+    let pgdata = &server.pgdata;
     // The pg_hba.conf that is made for a backup without that file admits only the socket.
     let (host, port) = datadir::running(pgdata)?.context("the server has stopped")?.address();
     ui::say(&format!(
@@ -183,7 +185,7 @@ fn print_next_steps(server: &LocalServer, pgdata: &Path, user: &str) -> Result<(
     ui::say(&format!(
         "to remove it: {} && {}",
         server.pg_ctl().words("stop"),
-        hint::program("rm").option("-r", pgdata)
+        hint::program("rm").option("-r", pgdata).args(tablespaces)
     ));
     Ok(())
 }

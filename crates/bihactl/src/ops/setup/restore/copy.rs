@@ -2,7 +2,7 @@
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
@@ -117,15 +117,17 @@ impl Restoration<'_> {
         }
         let mut undo = Undo::default();
         clear_directory(&dir, &path, &mut undo)?;
-        self.fill(&path, target.as_ref(), undo)?;
+        let tablespaces = self.fill(&path, target.as_ref(), undo)?;
         Receipt::remove(&path)?;
-        let mark = Mark { command: self.command().expose().to_owned(), target, ..Mark::default() };
+        let mark =
+            Mark { command: self.command().expose().to_owned(), target, tablespaces, ..Mark::default() };
         mark.write(&path)?;
         Ok(mark)
     }
 
-    /// Runs the backup's command, and makes the result a directory that PostgreSQL accepts. `undo` runs after a failure.
-    fn fill(&self, path: &Path, target: Option<&Target>, mut undo: Undo) -> Result<()> {
+    /// Runs the backup's command, and makes the result a directory that PostgreSQL accepts. `undo` runs after a failure. Returns the
+    /// [`Mark::tablespaces`].
+    fn fill(&self, path: &Path, target: Option<&Target>, mut undo: Undo) -> Result<Vec<PathBuf>> {
         let was_missing = !path.exists();
         let filled = path.to_owned();
         // Links may lead to the tablespaces of another server, so what they lead to is left alone.
@@ -148,7 +150,13 @@ impl Restoration<'_> {
         }
         undo.disarm();
         report::record_change();
-        Ok(())
+        let links = biha_io::files::entries(&path.join("pg_tblspc"))?;
+        let locations = links.iter().flat_map(|link| fs::read_link(path.join("pg_tblspc").join(link)));
+        let prefix = format!("{}.", path.display());
+        Ok(locations
+            .filter(|location| location.to_str().is_some_and(|text| text.starts_with(&prefix)))
+            .filter(|location| !began.finds_older_file(location))
+            .collect())
     }
 
     /// What the backup's command has linked, and not written, belongs to the backup or to another server.
@@ -178,12 +186,13 @@ impl Restoration<'_> {
 
 /// Removes what [`Restoration::check_directory`] has accepted: the leftovers of an earlier run, or an unused server of Debian's packages.
 fn clear_directory(dir: &DataDir, path: &Path, undo: &mut Undo) -> Result<()> {
-    if Mark::read(path)?.is_some() {
+    if let Some(mark) = Mark::read(path)? {
         ui::say(&format!(
             "deleting the copy in \"{}\", which an earlier run has restored for another command or target",
             path.display()
         ));
         report::record_change();
+        mark.tablespaces.iter().try_for_each(|location| files::remove_tree(location))?;
         files::empty(path, false)?;
     } else if dir.content == Content::Unfinished {
         report::record_change();
