@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use biha_cluster_tests::client;
 use biha_cluster_tests::cluster::Cluster;
-use biha_cluster_tests::node::Node;
+use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::provision;
 use biha_cluster_tests::run::make_directory;
 
@@ -43,7 +43,7 @@ impl Inventory {
         publisher.query("ALTER SYSTEM SET wal_level = logical")?;
         publisher
             .query("CREATE TABLE feed (id serial PRIMARY KEY); CREATE PUBLICATION feed FOR TABLE feed")?;
-        publisher.restart(biha_cluster_tests::node::StopMode::Fast)?;
+        publisher.restart(StopMode::Fast)?;
         let leader = cluster.settle()?;
         leader.query(&format!("CREATE TABLESPACE space LOCATION '{}/space'", cluster.directory.display()))?;
         leader.query(

@@ -68,9 +68,8 @@ impl<'a> Life<'a> {
             format!("bihactl settings set -D /data/pg timezone={TIME_ZONE} max_prepared_transactions=2");
         run(&mut typed(cluster, cluster.settle()?, &parameters))?;
         let is_synchronous = !seed.is_multiple_of(3);
-        if is_synchronous {
-            cluster.settle()?.biha("SELECT biha.set_durability('node')")?;
-        }
+        let level = if is_synchronous { "node" } else { "async" };
+        cluster.settle()?.biha(&format!("SELECT biha.set_durability('{level}')"))?;
         let repository = Repository::set_up(cluster, tool)?;
         let inventory = Inventory::create(cluster, publisher)?;
         let referee = cluster.servers().nth(cluster.nodes().len()).cloned();

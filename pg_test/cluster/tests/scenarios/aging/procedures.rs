@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result};
-use biha_cluster_tests::node::Node;
+use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::provision;
 use biha_cluster_tests::run::{both_streams, output, run};
 
@@ -82,7 +82,7 @@ impl Life<'_> {
                 };
                 self.work_mem = saved;
                 self.type_on(&leader, "bihactl settings apply -D /data/pg -f cluster.conf")?;
-                self.type_on(&leader, RESTART)
+                self.restart_for_settings()
             }
             Procedure::ArchiveOutage => self.fail_over_without_archive(&leader),
             Procedure::Database => self.inventory.create_or_drop_database(&leader),
@@ -90,7 +90,8 @@ impl Life<'_> {
             Procedure::ChangeLimits => {
                 let (connections, prepared) = (self.random.between(60, 200), self.random.between(1, 9));
                 let limits = format!("max_connections={connections} max_prepared_transactions={prepared}");
-                self.type_on(&leader, &format!("bihactl settings set -D /data/pg {limits} && {RESTART}"))
+                self.type_on(&leader, &format!("bihactl settings set -D /data/pg {limits}"))?;
+                self.restart_for_settings()
             }
             Procedure::RestoreInPlace => self.restore_in_place(&leader, false),
             Procedure::RestoreAndUndo => self.restore_in_place(&leader, true),
@@ -100,12 +101,32 @@ impl Life<'_> {
                 self.ledger.wait_write()?;
                 self.type_on(&leader, "bihactl on -D /data/pg --yes")
             }
-            Procedure::MajorUpgrade => self.upgrade(&leader),
+            Procedure::MajorUpgrade => {
+                self.restart_for_settings()?;
+                self.upgrade(&self.cluster.settle()?.clone())
+            }
         }
     }
 
     fn type_on(&self, node: &Node, command: &str) -> Result<()> {
         run(&mut typed(self.cluster, node, command)).map(drop)
+    }
+
+    /// Follows docs/operate/maintenance.md: a lower limit needs a stop of all nodes.
+    fn restart_for_settings(&mut self) -> Result<()> {
+        self.type_on(self.cluster.settle()?, RESTART)?;
+        let leader = self.cluster.settle()?.clone();
+        if leader.value("SELECT count(*) FROM pg_settings WHERE pending_restart")? == "0" {
+            return Ok(());
+        }
+        if self.inventory.has_prepared_transaction() {
+            self.inventory.prepare_or_commit(&leader)?;
+            self.cluster.wait_caught_up(LONG_ENOUGH)?;
+        }
+        let followers = self.cluster.others(leader.id);
+        followers.iter().chain([&&leader]).try_for_each(|node| node.stop(StopMode::Fast))?;
+        [&leader].iter().chain(&followers).try_for_each(|node| node.start())?;
+        self.type_on(self.cluster.settle()?, RESTART)
     }
 
     fn add(&self, node: &Node) -> Result<()> {
