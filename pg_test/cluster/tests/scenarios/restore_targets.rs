@@ -268,3 +268,25 @@ fn a_relocated_tablespace_is_deleted_with_its_copy() {
         Ok(())
     });
 }
+
+/// The archive has that WAL only in the file of the next timeline.
+#[test]
+fn a_transaction_that_was_prepared_just_before_a_crash_is_restored() {
+    let archive = Archive::make().expect("the archive's directory");
+    let builder = archiving(&archive, Cluster::builder().nodes(1).setting("max_prepared_transactions", "1"));
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        let (look, leader) = (cluster.next_node()?, cluster.settle()?);
+        leader.query("CREATE TABLE t (n int)")?;
+        let backup = back_up(cluster, leader, "backup")?;
+        leader.query("BEGIN; INSERT INTO t VALUES (1); PREPARE TRANSACTION 'pending'")?;
+        let time = leader.value("SELECT clock_timestamp()")?;
+        leader.query("COMMIT PREPARED 'pending'")?;
+        leader.kill_all()?;
+        leader.start()?;
+        archive_all(&archive, cluster.settle()?)?;
+        let sql = "SELECT gid FROM pg_prepared_xacts";
+        let prepared = restored_value(cluster, &look, &backup, &["--target-time", &time], sql)?;
+        ensure!(prepared == "pending", "the prepared transactions are \"{prepared}\"");
+        Ok(())
+    });
+}

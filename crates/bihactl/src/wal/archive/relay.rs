@@ -4,6 +4,9 @@
 
 use std::collections::BTreeMap;
 use std::env;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -64,6 +67,30 @@ impl Route {
         let start = size.start(size.number_of(name)?);
         let fork = self.forks.iter().find(|fork| Some(fork.timeline) == timeline_of_file(name))?;
         Some(fork.lsn.0.saturating_sub(start.0)).filter(|usable| *usable < size.bytes())
+    }
+
+    /// Gives the ancestors that end within this fetched file their part of it in pg_wal.
+    ///
+    /// PostgreSQL replays that part from the later timeline's file. If the recovery ends there, it looks for a prepared transaction's record
+    /// in the ancestor's file, and fails without it (`XlogReadTwoPhaseData` in twophase.c).
+    fn supply_ancestors(&self, name: &str, fetched: &Path) -> Result<()> {
+        let Some(size) = SegmentSize::new(self.segment_bytes) else { return Ok(()) };
+        let Some(segment) = size.parse(name) else { return Ok(()) };
+        let ends_here = |fork: &&Position| {
+            fork.timeline < segment.timeline && size.containing(fork.lsn) == segment.number
+        };
+        for fork in self.forks.iter().filter(ends_here).filter(|fork| size.offset(fork.lsn) > 0) {
+            let own = size.file_name(fork.timeline, segment.number);
+            let path = Path::new("pg_wal").join(&own);
+            // The file lacks the abandoned WAL, so it must never be archived.
+            if !path.exists() {
+                files::replace(Path::new(&format!("pg_wal/archive_status/{own}.done")), b"", 0o600)?;
+            }
+            let mut file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+            file.set_len(size.bytes())?;
+            io::copy(&mut File::open(fetched)?.take(size.offset(fork.lsn)), &mut file)?;
+        }
+        Ok(())
     }
 }
 
@@ -126,6 +153,7 @@ impl Relay {
             std::fs::remove_file(&self.path)?;
             std::fs::write(&self.path, content)?;
         }
+        state.route.supply_ancestors(&self.name, &self.path)?;
         // The newest file is the best witness, because the command may remove the files before `%r`.
         state.witness = Some(self.name.clone());
         state.write(&self.directory)?;
