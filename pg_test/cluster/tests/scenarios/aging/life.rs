@@ -244,7 +244,9 @@ impl<'a> Life<'a> {
     fn check_random_point(&mut self) -> Result<()> {
         let Some((point, usable)) = self.random_point() else { return Ok(()) };
         let look = self.look.clone();
-        let command = format!("bihactl restore -D /data/pg -U postgres -p {}", look.address.port);
+        // Without its configuration the server uses the machine's directory for sockets, which other tests share.
+        let command =
+            format!("bihactl restore -D /data/pg -U postgres -p {}", 10_000 + std::process::id() % 10_000);
         let said = self.restore(&look, &command, Destination::Beside, &point, &usable)?;
         let psql = said.lines().find_map(|line| line.split_once("To connect: ")).context("no psql")?.1;
         let query = |database: &str, sql: &str| {

@@ -63,6 +63,7 @@ impl Sites {
     /// Moves as the manual recommends. Returns the time at which the demotion has ended.
     fn move_over(&mut self, cluster: &mut Cluster) -> Result<Instant> {
         let log = cluster.directory.join("promotion.out");
+        fs::write(&log, "")?;
         let mut promotion =
             Running::start(&mut command(cluster, &self.passive, &promotion(&self.passive)), &log)?;
         let said = || fs::read_to_string(&log).unwrap_or_default();
