@@ -108,6 +108,8 @@ pub const REPLAY_FAILURE: &str = "pg_biha/replay_failure";
 pub const LOGICAL_SLOTS: &str = "pg_biha/logical_slots";
 /// With this file the data directory is a referee's. `bihactl add` writes it. It is empty, unless the referee receives WAL.
 pub const REFEREE: &str = "pg_biha/referee";
+/// The version of biha to which a referee has updated its SQL objects.
+pub const REFEREE_VERSION: &str = "pg_biha/referee.version";
 /// The cluster's WAL that a referee receives.
 pub const RECEIVED_WAL: &str = "pg_biha/wal";
 /// The messages of the program that receives it.

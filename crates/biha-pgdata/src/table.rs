@@ -200,6 +200,7 @@ pub(crate) const TABLE: &[Entry] = &[
     entry(paths::RECLONE_LOG, OF_THE_NODE),
     entry(paths::RECLONE_SPACE, OF_THE_NODE),
     entry(paths::REFEREE, OF_THE_NODE),
+    entry(paths::REFEREE_VERSION, OF_THE_NODE),
     entry(paths::REMOVED_WAL, OF_THE_WAL),
     entry(paths::REPLAY_FAILURE, OF_THE_WAL),
     entry(paths::RESERVE, OF_THE_NODE),

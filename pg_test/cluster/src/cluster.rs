@@ -631,17 +631,8 @@ impl Cluster {
 
     /// Makes node `target` the leader, with a command that is given to the node `at`.
     pub fn set_leader(&self, at: &Node, target: u32) -> Result<()> {
-        let request = || {
-            let answer = at.biha_value(&format!("SELECT biha.set_leader({target})"))?;
-            ensure!(answer == "t", "set_leader answered {answer}");
-            Ok(())
-        };
-        let is_older = self.builder.release.is_some() && !release::has_loaded_current(self.node(target))?;
-        request()?;
-        // A slow target of 0.6.0 or earlier can lose the election to the restarted old leader.
-        if is_older && self.wait_healthy(LONG_ENOUGH)?.id != target {
-            request()?;
-        }
+        let answer = at.biha_value(&format!("SELECT biha.set_leader({target})"))?;
+        ensure!(answer == "t", "set_leader answered {answer}");
         Ok(())
     }
 

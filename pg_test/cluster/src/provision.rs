@@ -118,7 +118,8 @@ pub fn add(cluster: &Cluster, node: &Node) -> Result<()> {
 
 /// The referee: `bihactl add --mode MODE`, then started with the test's settings.
 pub fn add_referee(cluster: &Cluster, node: &Node, mode: &str) -> Result<()> {
-    run(bihactl(cluster, "add", node).args(["--mode", mode, "--no-network-check"]))?;
+    let without_check = cluster.builder.release.is_none().then_some("--no-network-check");
+    run(bihactl(cluster, "add", node).args(["--mode", mode]).args(without_check))?;
     let lines = format!(
         "\n# of the cluster tests\n{}{}",
         common_settings(cluster),

@@ -56,6 +56,11 @@ impl Release {
         let pg_config = pg_bindir()?.join("pg_config");
         run(Command::new(script).arg(copy).arg(self.directory.join("biha.so")).env("PG_CONFIG", pg_config))?;
         self.install(copy)?;
+        // The release creates its objects with its own script, which this checkout no longer has.
+        for script in fs::read_dir(self.directory.join("sql")).into_iter().flatten() {
+            let script = script?;
+            fs::copy(script.path(), copy.join("extensions").join(script.file_name()))?;
+        }
         Ok(copy.join("bin").canonicalize()?)
     }
 

@@ -6,33 +6,24 @@
 //! single-user mode before the server starts, if it was stopped cleanly while no other member could lead. The other
 //! members learn the lower values from its WAL.
 
-use std::env;
-use std::ffi::{OsStr, OsString};
-use std::fs::{self, File};
-use std::io;
-use std::os::unix::ffi::OsStringExt;
+use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
 use pgrx::PgLogLevel;
 
-use super::{BACKUP_LABEL, RECOVERY_SIGNAL, STANDBY_SIGNAL, minimum_settings};
+use super::{BACKUP_LABEL, RECOVERY_SIGNAL, STANDBY_SIGNAL, minimum_settings, single_user};
 use crate::lifecycle::messages::report;
 use crate::lifecycle::restart::reexec::Image;
 use crate::pg::control::{self, State};
-use crate::pg::{exec, postmaster, settings};
+use crate::pg::settings;
 
-/// Environment variable that tells the next image of this process that this was tried.
-const TRIED: &str = "BIHA_LOWERED_SETTINGS";
 /// Directory of prepared transactions. They need the settings with which they were prepared.
 const PREPARED: &str = "pg_twophase";
 
 /// Puts lowered settings in force if that is possible now. Then the server starts once more in the same process. To be
 /// called in `_PG_init`, before anything of the server exists.
 pub fn apply_if_possible(image: &Image) {
-    let tried = env::var_os(TRIED).is_some();
-    exec::set_variable(TRIED, None);
-    if tried || image.only_shows_a_setting() || !is_possible() {
+    if !is_possible() {
         return;
     }
     let lowered = minimum_settings::lowered();
@@ -41,14 +32,10 @@ pub fn apply_if_possible(image: &Image) {
         return;
     }
     report(PgLogLevel::LOG, format!("applying lowered settings: {}", lowered.join(", ")), None);
-    if let Err(error) = run_single_user_mode() {
+    if let Err(error) = single_user::run("template1", "") {
         report(PgLogLevel::WARNING, format!("could not apply lowered settings: {error}"), None);
     }
-    // This process cannot continue: it has read the old control file, and the single-user server has removed its lock
-    // file.
-    exec::set_variable(TRIED, Some(OsStr::new("1")));
-    let error = image.execute();
-    report(PgLogLevel::FATAL, format!("could not start again: {error}"), Some("Start the server again."));
+    single_user::start_again(image);
 }
 
 /// Was this server the last leader, and stopped cleanly when no other member could lead?
@@ -57,26 +44,4 @@ fn is_possible() -> bool {
     control::read().is_some_and(|file| file.state == State::ShutDown)
         && [STANDBY_SIGNAL, RECOVERY_SIGNAL, BACKUP_LABEL].into_iter().all(absent)
         && fs::read_dir(PREPARED).is_ok_and(|mut entries| entries.next().is_none())
-}
-
-/// Starts the server in single-user mode, with the settings of this one. It ends at once, as it gets no input.
-fn run_single_user_mode() -> io::Result<()> {
-    let line = fs::read("/proc/self/cmdline")?;
-    let line = line.strip_suffix(b"\0").unwrap_or(&line);
-    let arguments =
-        line.split(|byte| *byte == 0).skip(1).map(|argument| OsString::from_vec(argument.to_vec()));
-    let mut command = Command::new(postmaster::executable());
-    command.arg("--single").args(arguments);
-    // The last -D and the last config_file count. They replace relative ones, which would be looked for in the data
-    // directory.
-    let mut file = OsString::from("config_file=");
-    file.push(postmaster::config_file());
-    command.arg("-D").arg(postmaster::data_directory()).arg("-c").arg(file);
-    command.arg("template1").stdin(File::open("/dev/null")?).stdout(Stdio::null());
-    let status = exec::spawn(&mut command, exec::Attachment::SameGroup)?.wait()?;
-    if status.success() {
-        Ok(())
-    } else {
-        Err(io::Error::other(format!("single-user mode ended with {status}")))
-    }
 }

@@ -7,7 +7,9 @@ pub mod minimum_settings;
 pub mod origin_limit;
 mod passed_forks;
 mod prepared_transactions;
+mod referee_objects;
 mod required_settings;
+mod single_user;
 pub mod trial;
 mod truncated_segments;
 mod unfinished_promotion;
@@ -56,7 +58,12 @@ pub struct Refusal {
 
 /// Corrects settings that would keep a member from starting, or from following its leader. To be called in `_PG_init`.
 pub fn correct_settings(image: &Image) {
-    lowered_settings::apply_if_possible(image);
+    if single_user::is_available(image) {
+        if referee::is_referee() {
+            referee_objects::update_if_needed(image);
+        }
+        lowered_settings::apply_if_possible(image);
+    }
     minimum_settings::raise();
     origin_limit::raise();
     required_settings::put_in_force();

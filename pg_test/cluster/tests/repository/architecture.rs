@@ -175,7 +175,7 @@ const MECHANISMS: [(&str, &[&str]); 12] = [
         &[
             "crates/bihactl/src/local_server/temporary/",
             "crates/bihactl/src/command/run/arguments.rs",
-            "src/lifecycle/start/lowered_settings.rs",
+            "src/lifecycle/start/single_user.rs",
         ],
     ),
     ("ErrorReport::new", &["src/pg/report.rs"]),

@@ -175,6 +175,7 @@ mod stalled_follower;
 mod standby_site;
 mod stands_aside;
 mod status_page;
+mod stored_data;
 mod stream_breaks;
 mod subscriptions;
 mod switchover;

@@ -4,25 +4,16 @@ use std::fs;
 
 use anyhow::ensure;
 use biha_cluster_tests::cluster::Cluster;
-use biha_cluster_tests::node::StopMode;
-use biha_cluster_tests::release::Release;
 use biha_cluster_tests::run::give_to_server_user;
 use biha_cluster_tests::scenario::run;
 
-use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, make_leader};
+use crate::common::{LONG_ENOUGH, expect_exit, fault_lines};
 
 const RULES: usize = 10_000;
 
 #[test]
-fn ten_thousand_rules_are_in_force_once_all_members_are_new_enough() {
-    let builder = Cluster::builder().nodes(2).release(Release::require("0.6.0"));
-    run(test_name!(), builder, &fault_lines(), |cluster, _| {
-        let upgrade = |id| -> anyhow::Result<()> {
-            cluster.node(id).stop(StopMode::Fast)?;
-            cluster.install_this_release(id)?;
-            cluster.node(id).start()?;
-            cluster.settle().map(drop)
-        };
+fn ten_thousand_rules_are_in_force() {
+    run(test_name!(), Cluster::builder().nodes(2), &fault_lines(), |cluster, _| {
         let rule =
             |n| format!("host customer_{n} customer_{n}_app 10.{}.{}.0/24 scram-sha-256\n", n / 250, n % 250);
         let file = cluster.directory.join("rules.conf");
@@ -31,12 +22,6 @@ fn ten_thousand_rules_are_in_force_once_all_members_are_new_enough() {
         let path = file.display().to_string();
         let apply = ["settings", "apply", "-f", &path];
 
-        upgrade(2)?;
-        let leader = make_leader(cluster, 2)?;
-        let refusal = expect_exit(cluster, leader, &apply, 1)?;
-        ensure!(refusal.contains("Node 1 runs a version of biha that limits them"), "{refusal}");
-
-        upgrade(1)?;
         let leader = cluster.settle()?;
         expect_exit(cluster, leader, &apply, 0)?;
         let count = "SELECT count(*) FROM pg_hba_file_rules WHERE database[1] LIKE 'customer%'";

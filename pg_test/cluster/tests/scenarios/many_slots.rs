@@ -1,10 +1,9 @@
 //! The followers keep copies of as many slots as PostgreSQL allows, and only where a copy can advance.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::node::{Node, StopMode};
-use biha_cluster_tests::release::Release;
 use biha_cluster_tests::run::pg_major;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
@@ -79,46 +78,6 @@ fn hundreds_of_slots_survive_a_switchover() {
         let new = make_leader(cluster, 2)?;
         ensure!(new.biha_value(READY)? == all, "slots were lost");
         consume_until(new, old, READY, &all)
-    });
-}
-
-/// That release lists only the first 64 slots, and its followers report that their copies are ready.
-#[test]
-fn no_switchover_with_an_earlier_release_destroys_the_further_slots() {
-    let builder = Cluster::builder().nodes(2).release(Release::require("0.6.0"));
-    let mut lines = failover_lines();
-    lines.push(expect("ERROR:  *slot", "the switchover is refused"));
-    run(test_name!(), builder, &lines, |cluster, _| {
-        let (older, newer) = (cluster.node(1), cluster.node(2));
-        cluster.install_this_release(newer.id)?;
-        for node in [newer, older] {
-            cluster.settle()?;
-            node.set("max_replication_slots", "100")?;
-            node.restart(StopMode::Fast)?;
-        }
-        for (leader, target) in [(older, newer), (newer, older)] {
-            make_leader(cluster, leader.id)?;
-            create_physical(leader, 70)?;
-            target.wait_biha_value("the first copies", READY, "64", LONG_ENOUGH)?;
-            let switchover = format!("SELECT * FROM biha.switchover({}, '5 s')", target.id);
-            let refusal = leader.biha(&switchover).err().context("the switchover has taken place")?;
-            ensure!(format!("{refusal:#}").contains("slot"), "{refusal:#}");
-            leader.query("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name ~ '^physical'")?;
-            target.wait_biha_value(
-                "the removal of the copies",
-                "SELECT count(*) FROM biha.kept_slots()",
-                "0",
-                LONG_ENOUGH,
-            )?;
-        }
-
-        // The changelog recommends this upgrade instead.
-        create_physical(make_leader(cluster, older.id)?, 70)?;
-        older.biha("SELECT biha.service_mode(true)")?;
-        cluster.install_this_release(older.id)?;
-        older.restart(StopMode::Fast)?;
-        older.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
-        newer.wait_biha_value("all copies", READY, "70", LONG_ENOUGH)
     });
 }
 

@@ -4,12 +4,11 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::thread;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Result, anyhow, ensure};
 use biha_cluster_tests::client::{Rows, Session, query, single, sqlstate};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::node::{Node, StopMode};
-use biha_cluster_tests::release::Release;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
 use rustix::process::Signal;
@@ -407,47 +406,6 @@ fn no_worker_starts_for_a_database_with_nothing_to_load() {
         let of_unused = "SELECT count(*) FROM pg_buffercache JOIN pg_database d ON d.oid = reldatabase
                          WHERE datname = 'unused' AND relfilenode = pg_relation_filenode('pg_depend')";
         ensure!(follower.value(of_unused)? == "0", "a catalog of the unused database is loaded");
-        Ok(())
-    });
-}
-
-#[test]
-fn a_target_of_an_older_release_takes_over_cold() {
-    let release = Release::require("0.3.0");
-    let expected = lines(&[
-        expect(
-            "invalid configuration parameter name \"biha.",
-            "the older release does not know all settings",
-        ),
-        expect("ERROR:  procedure biha.prewarm(unknown) does not exist", "the extension is not updated"),
-        expect("ERROR:  could not find function \"prewarm_wrapper\"", "the target has the older library"),
-    ]);
-    run(test_name!(), Cluster::builder().release(release), &expected, |cluster, _| {
-        let older = cluster.leader()?.id;
-        let newer = cluster.others(older).first().context("there is no follower")?.id;
-        cluster.install_this_release(newer)?;
-        let (older, newer) = hot_and_cold(cluster)?;
-        for (statement, reason) in
-            [("SELECT", "procedure"), ("ALTER EXTENSION biha UPDATE", "could not find")]
-        {
-            // The older leader accepts a forwarded request that has a budget.
-            cluster.set_leader(newer, newer.id)?;
-            expect_leader(cluster, newer)?;
-            newer.biha(statement)?;
-            heat(newer, "postgres", "hot", PAGES)?;
-            cluster.wait_caught_up(LONG_ENOUGH)?;
-            cluster.set_leader(newer, older.id)?;
-            expect_leader(cluster, older)?;
-            newer.wait_log(0, &format!("could not prewarm node {}: {reason}", older.id), LONG_ENOUGH)?;
-        }
-        // The older follower sends no budget, so its request is not delayed.
-        cluster.set_leader(older, newer.id)?;
-        expect_leader(cluster, newer)?;
-        heat(newer, "postgres", "hot", PAGES)?;
-        let mark = newer.log_mark();
-        cluster.set_leader(older, older.id)?;
-        expect_leader(cluster, older)?;
-        ensure!(!newer.log_since(mark)?.contains("could not prewarm"), "a load was requested");
         Ok(())
     });
 }

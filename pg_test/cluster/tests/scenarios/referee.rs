@@ -12,8 +12,7 @@ use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::provision;
-use biha_cluster_tests::release::Release;
-use biha_cluster_tests::run::{both_streams, find_bihactl, output, run as run_program};
+use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::verdict::{LoadRecord, Verdict};
 
@@ -457,22 +456,5 @@ fn a_referee_and_a_data_node_are_not_mistaken_for_each_other() {
         fs::remove_file(mark(data_node))?;
         data_node.start()?;
         cluster.wait_healthy(LONG_ENOUGH).map(drop)
-    });
-}
-
-/// The first release knows no referees. While it leads, none is added, and nothing is left of the attempt.
-#[test]
-fn a_leader_of_the_first_release_takes_no_referee() {
-    let name = test_name!();
-    let release = Release::require("0.1.0");
-    run(name, Cluster::builder().nodes(2).release(release), &failover_lines(), |cluster, _| {
-        cluster.bihactl = find_bihactl()?;
-        let node = cluster.next_node()?;
-        let refused = output(provision::add_command(cluster, &node).args(["--mode", "referee"]))?;
-        let text = both_streams(&refused);
-        ensure!(refused.status.code() == Some(1) && text.contains("does not support referees"), "{text}");
-        let members = cluster.leader()?.biha_value("SELECT count(*) FROM biha.config()")?;
-        ensure!(members == "2" && !node.data.exists(), "{members} members; {text}");
-        Ok(())
     });
 }

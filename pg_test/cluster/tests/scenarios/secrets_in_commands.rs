@@ -180,11 +180,14 @@ fn the_upgrade_removes_the_command_that_0_6_0_has_recorded() {
                 Ok(())
             })?;
         }
-        // The first node is checked while the second node still sends the old record.
         for node in cluster.nodes() {
+            node.stop(StopMode::Fast)?;
             cluster.install_this_release(node.id)?;
-            node.restart(StopMode::Fast)?;
-            cluster.settle()?;
+        }
+        cluster.nodes().iter().try_for_each(Node::start)?;
+        cluster.wait_healthy(LONG_ENOUGH)?.biha("ALTER EXTENSION biha UPDATE")?;
+        cluster.settle()?;
+        for node in cluster.nodes() {
             wait_until("the removal of the key", LONG_ENOUGH, || search_records(node))?;
             wait_subjects(node, Code::RehearsalFailed, "restore rehearsal")?;
         }

@@ -11,7 +11,6 @@ use biha_cluster_tests::http::{self, ask, with_http};
 use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
-use biha_cluster_tests::release::Release;
 use biha_cluster_tests::run::{both_streams, output, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
 
@@ -20,7 +19,6 @@ use crate::common::{LONG_ENOUGH, diverge, expect_no_loss, failover_lines};
 /// With the default settings the others stand for election after 2 s.
 const SEVERAL_ELECTION_TIMEOUTS: Duration = Duration::from_secs(7);
 const ON: &str = "SELECT biha.service_mode(true)";
-const FORCED: &str = "SELECT biha.service_mode(true, force => true)";
 const OFF: &str = "SELECT biha.service_mode(false)";
 const SHOWN: &str =
     "SELECT string_agg(DISTINCT concat(service_mode, current_setting('biha.service_mode')), ' ')
@@ -233,44 +231,5 @@ fn in_service_mode_nothing_is_rewound() {
         cluster.wait_healthy(LONG_ENOUGH)?;
         ensure!(old.value("SELECT to_regclass('only_here') IS NULL")? == "t", "it was not rewound");
         Ok(())
-    });
-}
-
-/// A node of the first release would go on to act by itself, so a cluster with one has no service mode.
-#[test]
-fn service_mode_needs_this_release_everywhere() {
-    let name = test_name!();
-    let release = Release::require("0.1.0");
-    let mut expected = lines();
-    expected.push(expect("invalid configuration parameter name \"biha.", "it does not know all settings"));
-    run(name, Cluster::builder().release(release), &expected, |cluster, _| {
-        let first = cluster.leader()?.id;
-        let (new, old) = (cluster.others(first)[0].id, cluster.others(first)[1].id);
-        for id in [new, first] {
-            cluster.install_this_release(id)?;
-            cluster.node(id).restart(StopMode::Fast)?;
-            cluster.wait_healthy(LONG_ENOUGH)?;
-        }
-        if cluster.wait_healthy(LONG_ENOUGH)?.id == old {
-            cluster.set_leader(cluster.node(new), new)?;
-        }
-        let leader = cluster.wait_healthy(LONG_ENOUGH)?;
-        leader.biha("ALTER EXTENSION biha UPDATE")?;
-        cluster.wait_caught_up(LONG_ENOUGH)?;
-        let older = format!("node {old} runs biha 0.1.0");
-        expect_refused(leader, ON, "55000", &older)?;
-        expect_refused(leader, FORCED, "55000", &older)?;
-        // The new SQL functions work with the older release.
-        let shown = "SELECT bool_or(service_mode) FROM biha.config()";
-        ensure!(cluster.node(old).biha_value(shown)? == "f", "node {old} is in service mode");
-
-        cluster.install_this_release(old)?;
-        cluster.node(old).stop(StopMode::Fast)?;
-        let leader = cluster.leader_among(&cluster.others(old))?;
-        expect_refused(leader, ON, "55000", &format!("node {old} could not be asked"))?;
-        ensure!(leader.biha_value(FORCED)? == "t", "it was not done");
-        // A node that was away learns it.
-        cluster.node(old).start()?;
-        cluster.node(old).wait_biha_value("service mode to be shown", SHOWN, "ton", LONG_ENOUGH)
     });
 }
