@@ -14,10 +14,12 @@ use biha_core::confinement::RELOCATED;
 use biha_io::replaced;
 use biha_pgdata::paths;
 
+use crate::conf::setting;
 use crate::files::{self, BrokenLinks};
 use crate::local_server::LocalServer;
 use crate::outcome::{Advice, refused};
 use crate::pid_file::{Owner, PidFile};
+use crate::sql::version::is_older;
 
 /// The settings of every temporary server.
 pub const SETTINGS: [(&str, &str); 9] = [
@@ -37,22 +39,22 @@ pub const NO_ARCHIVING: (&str, &str) = ("archive_mode", "off");
 /// starts no worker that waits for the end of recovery.
 pub const NO_WORKERS: (&str, &str) = ("max_worker_processes", "0");
 const TABLESPACE_MAP: &str = "tablespace_map";
-/// The script of the first version whose library confines replay. Every later version installs it too.
-const FIRST_SCRIPT: &str = "extension/biha--0.6.0.sql";
+/// The first version whose library confines replay.
+const FIRST_VERSION: &str = "0.6.0";
 
 /// A recovering server loads biha's library. An older library would load too, but would confine nothing.
 pub fn require_library(server: &LocalServer) -> Result<()> {
-    match server.tools.directory("--sharedir") {
-        Some(share) if !share.join(FIRST_SCRIPT).exists() => Err(refused(format!(
-            "the recovery needs biha 0.6.0 or later in the PostgreSQL of \"{}\"",
-            server.tools.bindir.display()
-        ))
-        .hint(
-            "Install biha for that PostgreSQL, or name \
-             another one with --bindir.",
-        )),
-        _ => Ok(()),
+    let Some(share) = server.tools.directory("--sharedir") else { return Ok(()) };
+    let control = fs::read_to_string(share.join("extension/biha.control")).unwrap_or_default();
+    let installed = control.lines().filter_map(setting).find(|(name, _)| name == "default_version");
+    if installed.is_some_and(|(_, version)| !is_older(&version, FIRST_VERSION)) {
+        return Ok(());
     }
+    let bindir = server.tools.bindir.display();
+    Err(refused(format!(
+        "the recovery needs biha {FIRST_VERSION} or later in the PostgreSQL of \"{bindir}\""
+    ))
+    .hint("Install biha for that PostgreSQL, or name another one with --bindir."))
 }
 
 /// Fails if the configuration would make the server run on another directory.
