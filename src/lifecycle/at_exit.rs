@@ -11,6 +11,7 @@ use biha_core::RepairFailure;
 use pgrx::pg_sys;
 use pgrx::prelude::*;
 
+use super::repair::decision::{Action, Files, Wanted, decide};
 use super::repair::failed_replay::reclone_if_repeated;
 use super::restart::reexec::Image;
 use super::restart::request::Repair;
@@ -22,7 +23,7 @@ use crate::lifecycle::repair::rewind::{self, HalfRewound};
 use crate::lifecycle::repair::source_server::Failure;
 use crate::lifecycle::repair::{reclone, restore, site_turn, unreplayed_wal};
 use crate::lifecycle::{POSTMASTER_STATE, PostmasterState, failed_start, server_lock};
-use crate::pg::control::{self, State};
+use crate::pg::control::{self, ControlFile, State};
 use crate::pg::{postmaster, recovery, signal};
 use crate::settings::guc;
 use crate::web::StandIn;
@@ -109,35 +110,59 @@ fn restart_if_requested(life: &PostmasterState, code: i32) {
     // The immediate shutdown after a seal leaves the files as a crash does.
     let code =
         if life.page.is_sealed() || IS_POSITION_STALE.load(Ordering::Relaxed) { code.max(1) } else { code };
-    match (act(stopping(), code, control::read().map(|file| file.state)), request.repair) {
-        (Act::End, _) => return log("not restarting in place: the server is to be stopped", None),
-        (Act::Restart, Some(Repair::Rewind { source, fork })) => {
-            let _stand_in = StandIn::while_rewinding();
-            let recovery = &life.page.crash_recovery;
-            match fork {
-                Some(fork) if recovery.trimmable_at() == Some(fork) => unreplayed_wal::trim_after_crash(fork),
-                // Without a result the core orders the rewind again.
-                _ if control::read().is_none_or(|file| file.needs_crash_recovery()) => {
-                    log("postponing the rewind until crash recovery has ended", None)
-                }
-                Some(fork) if unreplayed_wal::was_never_replayed(fork) => unreplayed_wal::discard_after(fork),
-                _ => rewind_or_copy(&source),
-            }
+    let control = control::read();
+    match act(stopping(), code, control.as_ref().map(|file| file.state)) {
+        Act::End => return log("not restarting in place: the server is to be stopped", None),
+        Act::Restart => repair(life, request.repair, control, stopping),
+        Act::RestartUnclean => repair(life, request.repair, None, stopping),
+    }
+    if !stopping() {
+        start_again(&life.image);
+    }
+}
+
+/// Carries out a request. `control` is the control file, if it can be trusted.
+fn repair(
+    life: &PostmasterState,
+    request: Option<Repair>,
+    control: Option<ControlFile>,
+    stopping: impl Fn() -> bool,
+) {
+    let (wanted, source, position, _stand_in) = match request {
+        None => (Wanted::Nothing, String::new(), None, None),
+        Some(Repair::Rewind { source, fork }) => {
+            (Wanted::Rewind, source, fork, Some(StandIn::while_rewinding()))
         }
-        (Act::Restart, Some(Repair::Reclone { source, end })) => {
+        Some(Repair::Reclone { source, end }) => {
+            (Wanted::Reclone, source, Some(end), Some(StandIn::while_copying()))
+        }
+        Some(Repair::Restore) => (Wanted::Restore, String::new(), None, None),
+    };
+    let fork = position.filter(|_| wanted == Wanted::Rewind);
+    let files = match control {
+        None => Files::Unknown,
+        Some(_) if fork.is_some() && life.page.crash_recovery.trimmable_at() == fork => {
+            Files::CrashedBeforeFork
+        }
+        Some(file) if file.needs_crash_recovery() => Files::Crashed,
+        Some(_) if fork.is_some_and(unreplayed_wal::was_never_replayed) => Files::ConsistentBeforeFork,
+        Some(_) => Files::Consistent,
+    };
+    match (decide(wanted, files), position) {
+        (Action::Postpone, _) => log("postponing the rewind until crash recovery has ended", None),
+        (Action::Trim, Some(fork)) => unreplayed_wal::trim_after_crash(fork),
+        (Action::Discard, Some(fork)) => unreplayed_wal::discard_after(fork),
+        (Action::Rewind, _) => rewind_or_copy(&source),
+        (Action::Reclone, Some(end)) => {
             log("re-cloning this node before the restart in place", None);
-            let _stand_in = StandIn::while_copying();
             // The copy itself prefers a follower of this site.
             let _turn = site_turn::wait(&source);
             if !stopping() {
                 reclone::run(&source, end);
             }
         }
-        (Act::Restart, Some(Repair::Restore)) => restore::install(),
-        (Act::Restart | Act::RestartUnclean, _) => {}
-    }
-    if !stopping() {
-        start_again(&life.image);
+        (Action::Restore, _) => restore::install(),
+        (Action::Start | Action::Refuse, _) | (_, None) => {}
     }
 }
 
@@ -171,7 +196,7 @@ fn rewind_or_copy(source: &str) {
     }
     let Err(HalfRewound { why }) = rewind::run(source, turn.neighbor.as_ref()) else { return };
     let text = format!("the rewind of this node was aborted: {why}");
-    if !guc::AUTORECLONE.get() {
+    if decide(Wanted::Rewind, Files::HalfRewound { may_reclone: guc::AUTORECLONE.get() }) == Action::Refuse {
         let hint = "The server cannot start with a partly rewound data directory. To re-clone this node, set biha.autoreclone \
              to on and start the server again.";
         log(&text, Some(hint));

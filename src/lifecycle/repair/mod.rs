@@ -5,6 +5,7 @@
 
 mod child_process;
 mod common_wal;
+pub mod decision;
 mod disk_error;
 pub mod disk_space;
 pub mod failed_replay;

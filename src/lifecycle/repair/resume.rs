@@ -10,6 +10,7 @@ use std::time::Duration;
 use biha_core::Diagnostic;
 use pgrx::PgLogLevel;
 
+use super::decision::{Action, Files, Wanted, decide};
 use super::disk_space::MissingSpace;
 use super::reclone;
 use super::source_server::Failure;
@@ -57,7 +58,9 @@ pub fn run(image: &Image) {
         pause();
     }
     if is_half_rewound() {
-        if !guc::AUTORECLONE.get() {
+        if decide(Wanted::Nothing, Files::HalfRewound { may_reclone: guc::AUTORECLONE.get() })
+            == Action::Refuse
+        {
             let hint = "To re-clone this node, set biha.autoreclone to on and start the server again. The partly rewound data \
                  is in pg_biha/data.rewinding in the data directory.";
             return report(PgLogLevel::FATAL, "a rewind of this node was interrupted".into(), Some(hint));
