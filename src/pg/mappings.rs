@@ -1,9 +1,10 @@
 //! The files that are mapped into this process (proc_pid_maps(5)).
 
 use std::ffi::CStr;
-use std::fs;
 use std::ops::Range;
 use std::path::PathBuf;
+
+use procfs::process::{MMPermissions, MMapPath, MemoryMap, Process};
 
 /// A part of an executable or a library that nothing writes to.
 struct Mapping {
@@ -14,14 +15,16 @@ struct Mapping {
 }
 
 fn read_only() -> Vec<Mapping> {
-    let parse = |line: &str| {
-        let mut fields = line.split(' ');
-        let ((start, end), mode) = (fields.next()?.split_once('-')?, fields.next()?);
-        let addresses = usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?;
-        let file = line[line.find('/')?..].to_owned();
-        mode.starts_with("r-").then_some(Mapping { addresses, is_code: mode == "r-xp", file })
+    let of_file = |MemoryMap { address: (start, end), perms, pathname, .. }| {
+        let MMapPath::Path(file) = pathname else { return None };
+        let is_read_only = perms.contains(MMPermissions::READ) && !perms.contains(MMPermissions::WRITE);
+        is_read_only.then(|| Mapping {
+            addresses: start as usize..end as usize,
+            is_code: perms.contains(MMPermissions::EXECUTE),
+            file: file.display().to_string(),
+        })
     };
-    fs::read_to_string("/proc/self/maps").unwrap_or_default().lines().filter_map(parse).collect()
+    Process::myself().and_then(|process| process.maps()).into_iter().flatten().filter_map(of_file).collect()
 }
 
 /// The server's executable and its libraries.

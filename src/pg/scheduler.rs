@@ -1,7 +1,6 @@
 //! The kernel's scheduler. The state of processes in /proc (see proc_pid_status(5)) distinguishes a server that hangs from one that is busy.
 
-use std::fs;
-use std::io::Read;
+use procfs::process::Process;
 
 /// The shortest time slice that Linux grants, in nanoseconds.
 const SHORTEST_SLICE: u64 = 100_000;
@@ -27,15 +26,20 @@ pub struct Sample {
 
 /// `None` if the process does not exist.
 pub fn sample(pid: i32) -> Option<Sample> {
-    // The file reports no size, so an empty buffer would be filled in many small reads.
-    let mut status = String::with_capacity(4096);
-    fs::File::open(format!("/proc/{pid}/status")).ok()?.read_to_string(&mut status).ok()?;
-    parse(&status)
+    let status = Process::new(pid).ok()?.status().ok()?;
+    let state = match status.state.chars().next()? {
+        'R' => State::Runnable,
+        'D' => State::InIo,
+        'T' | 't' => State::Stopped,
+        _ => State::Sleeping,
+    };
+    let switches = [status.voluntary_ctxt_switches, status.nonvoluntary_ctxt_switches];
+    Some(Sample { state, switches: switches.into_iter().flatten().sum() })
 }
 
 /// The kernel function in which a process sleeps. `None` if the process runs, or if the kernel does not disclose the function.
 pub fn wait_channel(pid: i32) -> Option<String> {
-    fs::read_to_string(format!("/proc/{pid}/wchan")).ok().filter(|name| name != "0")
+    Process::new(pid).ok()?.wchan().ok().filter(|name| name != "0")
 }
 
 /// Does the process use or wait for a CPU or a disk?
@@ -47,7 +51,7 @@ pub fn is_working(pid: i32) -> bool {
 /// without giving it more CPU time. Older kernels ignore the request, which needs no privilege (sched_setattr(2)).
 pub fn request_short_slices() {
     // A system call filter, such as systemd's `SystemCallFilter=~@resources`, may kill the caller.
-    if !fs::read_to_string("/proc/self/status").is_ok_and(|status| field(&status, "Seccomp:") == Some("0")) {
+    if !Process::myself().and_then(|process| process.status()).is_ok_and(|status| status.seccomp == Some(0)) {
         return;
     }
     // SAFETY: the structure consists of integers, and the kernel accesses no more than its size.
@@ -60,20 +64,4 @@ pub fn request_short_slices() {
             libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0);
         }
     }
-}
-
-fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
-    status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
-}
-
-fn parse(status: &str) -> Option<Sample> {
-    let field = |name| field(status, name);
-    let state = match field("State:")?.chars().next()? {
-        'R' => State::Runnable,
-        'D' => State::InIo,
-        'T' | 't' => State::Stopped,
-        _ => State::Sleeping,
-    };
-    let count = |name| field(name).and_then(|number| number.parse::<u64>().ok()).unwrap_or(0);
-    Some(Sample { state, switches: count("voluntary_ctxt_switches:") + count("nonvoluntary_ctxt_switches:") })
 }

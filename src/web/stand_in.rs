@@ -8,7 +8,6 @@
 //! neither. It ends when the postmaster does nothing any more.
 
 use std::cell::RefCell;
-use std::fs;
 use std::os::unix::process::parent_id;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -29,7 +28,7 @@ use super::route::{self, Subject};
 use super::tls::ReloadingAcceptor;
 use super::{address, page, server};
 use crate::pg::fork::Fork;
-use crate::pg::signal;
+use crate::pg::{scheduler, signal};
 use crate::settings::guc;
 
 /// Pause between two attempts to listen.
@@ -126,7 +125,7 @@ impl Answerer for Repair {
 struct Postmaster {
     id: u32,
     /// How often it had begun to wait for something, and when that was noticed.
-    waits: RefCell<(Option<String>, Instant)>,
+    waits: RefCell<(Option<u64>, Instant)>,
 }
 
 impl Postmaster {
@@ -136,9 +135,7 @@ impl Postmaster {
 
     /// Has it done anything since the last question, or within this time?
     fn is_at_work(&self, within: Duration) -> bool {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.id)).unwrap_or_default();
-        let waits =
-            status.lines().find(|line| line.starts_with("voluntary_ctxt_switches")).map(str::to_owned);
+        let waits = scheduler::sample(self.id.cast_signed()).map(|sample| sample.switches);
         let mut last = self.waits.borrow_mut();
         if waits != last.0 {
             *last = (waits, Instant::now());

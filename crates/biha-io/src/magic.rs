@@ -50,6 +50,9 @@ pub enum MagicError {
     /// The file has no text.
     #[error("it is empty: the command that should have written it has failed, or the disk was full")]
     Empty,
+    /// The file is not in UTF-8.
+    #[error("the file is not in ASCII or UTF-8: save it in one of these encodings")]
+    Encoding,
     /// The values cannot be encoded.
     #[error("could not create the magic string: {0}")]
     Encode(String),
@@ -68,21 +71,12 @@ impl Magic {
         Ok(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes)))
     }
 
-    /// Reads the content of a file, as [`Magic::decode`] does. The file may be in UTF-16, which PowerShell
-    /// writes.
+    /// Reads the content of a file, as [`Magic::decode`] does.
     pub fn read(bytes: &[u8]) -> Result<Magic, MagicError> {
-        let wide = |unit: fn([u8; 2]) -> u16| {
-            let units: Vec<u16> = bytes.as_chunks().0.iter().map(|pair| unit(*pair)).collect();
-            String::from_utf16_lossy(&units)
-        };
-        let text = match bytes {
-            [0xff, 0xfe, ..] | [_, 0, ..] => wide(u16::from_le_bytes),
-            [0xfe, 0xff, ..] | [0, _, ..] => wide(u16::from_be_bytes),
-            _ => String::from_utf8_lossy(bytes).into_owned(),
-        };
+        let text = str::from_utf8(bytes).map_err(|_| MagicError::Encoding)?;
         match text.chars().all(is_around) {
             true => Err(MagicError::Empty),
-            false => Magic::decode(&text),
+            false => Magic::decode(text),
         }
     }
 
@@ -170,18 +164,11 @@ mod tests {
 
     #[test]
     fn reads_what_editors_and_shells_make_of_a_file() {
-        let wide = |unit: fn(u16) -> [u8; 2], mark: &str| -> Vec<u8> {
-            format!("{mark}{VERSION_1}\r\n").encode_utf16().flat_map(unit).collect()
-        };
         let files = [
             format!("{VERSION_1}\n").into_bytes(),
             format!("\u{feff}{VERSION_1}\r\n").into_bytes(),
             format!(" \"{VERSION_1}\" \n").into_bytes(),
             format!("\u{201c}{VERSION_1}\u{201d}").into_bytes(),
-            wide(u16::to_le_bytes, "\u{feff}"),
-            wide(u16::to_be_bytes, "\u{feff}"),
-            wide(u16::to_le_bytes, ""),
-            wide(u16::to_be_bytes, ""),
         ];
         for file in files {
             assert_eq!(Magic::read(&file), Ok(magic()), "{:?}", file.get(..8));
@@ -189,6 +176,7 @@ mod tests {
         for empty in ["", "\u{feff}\r\n", "\"\"\n"] {
             assert_eq!(Magic::read(empty.as_bytes()), Err(MagicError::Empty));
         }
+        assert_eq!(Magic::read(b"\xff\xfeb\0i\0"), Err(MagicError::Encoding));
         assert_eq!(Magic::read(b"psql: error: connection refused"), Err(MagicError::Prefix));
     }
 

@@ -29,7 +29,21 @@ pub fn in_shell_quotes(word: &OsStr) -> String {
 
 /// A value in postgresql.conf, as guc-file.l reads it back.
 pub fn conf_value(value: &str) -> String {
-    format!("'{}'", value.replace('\\', r"\\").replace('\'', "''").replace('\n', r"\n"))
+    String::from_utf8_lossy(&conf_bytes(value.as_bytes())).into_owned()
+}
+
+/// The same for a value in any encoding.
+pub fn conf_bytes(value: &[u8]) -> Vec<u8> {
+    let mut quoted = vec![b'\''];
+    for byte in value {
+        match byte {
+            b'\\' | b'\'' => quoted.extend([byte, byte]),
+            b'\n' => quoted.extend(b"\\n"),
+            _ => quoted.push(*byte),
+        }
+    }
+    quoted.push(b'\'');
+    quoted
 }
 
 /// A string constant of SQL, whatever `standard_conforming_strings` is.

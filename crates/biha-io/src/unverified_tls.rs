@@ -21,7 +21,7 @@ pub fn client_config() -> Result<Arc<ClientConfig>, Error> {
 /// Takes every certificate. Its signatures are not checked either: that would prove nothing about an unknown certificate, and rustls
 /// reads no certificates of version 1, which PostgreSQL's manual tells people to make.
 #[derive(Debug)]
-pub struct AnyCertificate(pub Arc<CryptoProvider>);
+struct AnyCertificate(Arc<CryptoProvider>);
 
 impl ServerCertVerifier for AnyCertificate {
     fn verify_server_cert(

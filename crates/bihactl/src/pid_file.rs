@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use biha_pgdata::paths;
+use procfs::{Current, SharedMemorySegments};
 use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, Pid, fcntl_getlk, geteuid, test_kill_process};
 
@@ -129,9 +130,12 @@ impl PidFile {
     /// Whether the process has created the System V segment that the file names, and the segment is still in use.
     fn has_created_shared_memory(&self) -> bool {
         let Some(segment) = self.line(Line::SharedMemory).split_whitespace().nth(1) else { return false };
-        fs::read_to_string("/proc/sysvipc/shm").unwrap_or_default().lines().any(|row| {
-            matches!(row.split_whitespace().collect::<Vec<_>>()[..], [_, id, _, _, creator, _, users, ..]
-                if id == segment && creator == self.line(Line::Pid) && users != "0")
+        let SharedMemorySegments(all) =
+            SharedMemorySegments::current().unwrap_or(SharedMemorySegments(Vec::new()));
+        all.iter().any(|found| {
+            segment.parse() == Ok(found.shmid)
+                && self.line(Line::Pid).parse() == Ok(found.cpid)
+                && found.nattch > 0
         })
     }
 

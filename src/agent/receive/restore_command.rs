@@ -78,15 +78,10 @@ pub fn interrupt(startup: i32) {
     }
 }
 
-/// The ID of each process and of its parent, by proc_pid_stat(5).
+/// The ID of each process and of its parent.
 fn processes() -> Vec<(i32, i32)> {
-    let with_parent = |pid: i32| {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The name of the program is in parentheses, and may contain any character. The state and the parent follow it.
-        Some((pid, stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()?))
-    };
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| with_parent(entry.file_name().to_str()?.parse().ok()?)).collect()
+    let all = procfs::process::all_processes().into_iter().flatten().flatten();
+    all.filter_map(|process| Some((process.pid, process.stat().ok()?.ppid))).collect()
 }
 
 #[cfg(test)]

@@ -35,16 +35,7 @@ pub fn copy_setting(text: &[u8], name: &str, value: &[u8]) -> Vec<u8> {
 
 /// A line that makes a setting, without its end. The value may have any encoding.
 pub fn bytes_line(name: &str, value: &[u8]) -> Vec<u8> {
-    let mut line = format!("{name} = '").into_bytes();
-    for byte in value {
-        match byte {
-            b'\\' | b'\'' => line.extend([byte, byte]),
-            b'\n' => line.extend(b"\\n"),
-            _ => line.push(*byte),
-        }
-    }
-    line.push(b'\'');
-    line
+    [name.as_bytes(), b" = ", &biha_io::quote::conf_bytes(value)].concat()
 }
 
 /// Puts a line in such a place that a line which the operator adds later overrules it: into the last line that

@@ -11,6 +11,7 @@ mod kept;
 mod libraries;
 mod parameters;
 mod per_node;
+mod quoted;
 mod sources;
 
 use std::borrow::Cow;
@@ -88,30 +89,12 @@ fn directive(line: &str) -> Option<(String, String)> {
     Some((name.to_ascii_lowercase(), value(rest)))
 }
 
-/// The value at the start of `text`: quoted as PostgreSQL reads it (guc-file.l), or up to blank or comment.
+/// The value at the start of `text`: quoted, or up to a blank or a comment.
 fn value(text: &str) -> String {
-    let Some(quoted) = text.strip_prefix('\'') else {
-        return text.split(|c: char| c.is_whitespace() || c == '#').next().unwrap_or("").to_owned();
-    };
-    let mut value = String::new();
-    let mut chars = quoted.chars().peekable();
-    while let Some(c) = chars.next() {
-        match c {
-            '\'' if chars.peek() == Some(&'\'') => {
-                chars.next();
-                value.push('\'');
-            }
-            '\'' => break,
-            '\\' => value.extend(chars.next().map(|c| match c {
-                'n' => '\n',
-                'r' => '\r',
-                't' => '\t',
-                c => c,
-            })),
-            c => value.push(c),
-        }
+    match text.strip_prefix('\'').and_then(quoted::unquote) {
+        Some((value, _)) => String::from_utf8_lossy(&value).into_owned(),
+        None => text.split(|c: char| c.is_whitespace() || c == '#').next().unwrap_or("").to_owned(),
     }
-    value
 }
 
 /// A line of postgresql.conf that makes a setting.
@@ -133,6 +116,7 @@ mod tests {
     fn reads_lines_as_postgresql_does() {
         let of = |line| setting(line).map(|(n, v)| format!("{n}={v}"));
         assert_eq!(of("port = 5432 # here"), Some("port=5432".into()));
+        assert_eq!(of(r"x = '\101\b\f\8\303\251''' # y"), Some("x=A\u{8}\u{c}8\u{e9}'".into()));
         assert_eq!(of("  Port=5432"), Some("port=5432".into()));
         assert_eq!(of("work_mem 4MB#x"), Some("work_mem=4MB".into()));
         assert_eq!(of("a.b = 'it''s \\'so\\'' # c"), Some("a.b=it's 'so'".into()));

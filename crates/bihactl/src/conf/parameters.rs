@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::str::Chars;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use biha_core::NodeId;
@@ -282,7 +281,10 @@ fn assignment(line: &str) -> Result<(&str, String)> {
     let rest = rest.strip_prefix('=').unwrap_or(rest).trim_start();
     ensure!(!is_blank(rest), "{name} has no value");
     let (value, rest) = match rest.strip_prefix('\'') {
-        Some(quoted) => unquote(quoted)?,
+        Some(quoted) => {
+            let (value, rest) = super::quoted::unquote(quoted).context("the closing quote is missing")?;
+            (String::from_utf8(value).map_err(|_| anyhow!("the value is not valid UTF-8"))?, rest)
+        }
         None => {
             let is_plain = |c: char| c.is_alphanumeric() || "_-+.:/".contains(c);
             let (value, rest) = rest.split_at(rest.find(|c| !is_plain(c)).unwrap_or(rest.len()));
@@ -291,40 +293,6 @@ fn assignment(line: &str) -> Result<(&str, String)> {
     };
     ensure!(is_blank(rest), "the value of {name} must be enclosed in single quotes");
     Ok((name, value))
-}
-
-/// The value up to its closing quote, and the text after that (`DeescapeQuotedString` in guc-file.l).
-fn unquote(text: &str) -> Result<(String, &str)> {
-    let (mut value, mut chars) = (Vec::new(), text.chars());
-    loop {
-        match chars.next() {
-            Some('\'') if chars.as_str().starts_with('\'') => value.extend(chars.next().map(|_| b'\'')),
-            Some('\'') => break,
-            Some('\\') => value.extend(escaped(&mut chars)),
-            Some(c) => value.extend(c.to_string().bytes()),
-            None => bail!("the closing quote is missing"),
-        }
-    }
-    Ok((String::from_utf8(value).map_err(|_| anyhow!("the value is not valid UTF-8"))?, chars.as_str()))
-}
-
-/// The bytes that the characters after a backslash stand for.
-fn escaped(chars: &mut Chars<'_>) -> Vec<u8> {
-    let digits: Vec<u8> =
-        chars.as_str().bytes().take(3).take_while(|byte| matches!(byte, b'0'..=b'7')).collect();
-    if let Some(last) = digits.len().checked_sub(1) {
-        chars.nth(last);
-        return vec![digits.iter().fold(0, |byte, digit| byte << 3 | (digit - b'0'))];
-    }
-    let c = chars.next().map(|c| match c {
-        'b' => '\u{8}',
-        'f' => '\u{c}',
-        'n' => '\n',
-        'r' => '\r',
-        't' => '\t',
-        other => other,
-    });
-    c.map(String::from).unwrap_or_default().into_bytes()
 }
 
 #[cfg(test)]

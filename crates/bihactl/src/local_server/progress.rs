@@ -71,8 +71,7 @@ fn working_processes(postmaster: u32) -> Vec<Process> {
     let children = children.unwrap_or_default();
     let read = |pid: &str| {
         let title = title(&fs::read(format!("/proc/{pid}/cmdline")).ok()?)?;
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        let state = stat.rsplit_once(") ")?.1.chars().next()?;
+        let state = procfs::process::Process::new(pid.parse().ok()?).ok()?.stat().ok()?.state;
         Some(Process { title, busy: matches!(state, 'R' | 'D') })
     };
     children.split_whitespace().filter_map(read).collect()

@@ -11,6 +11,8 @@ use anyhow::{Context, Result, bail};
 use super::LocalServer;
 use super::debian::DebianCluster;
 use crate::datadir::{self, DataDir};
+use procfs::process::Process;
+
 use crate::hint;
 use crate::outcome::{Advice, refused};
 use crate::tools::{Show, plain_command, run, run_through};
@@ -44,13 +46,9 @@ fn unit(cgroup: &str) -> Option<String> {
 
 /// Whether the server's parent process is `bihactl run`, which exits together with the server.
 pub fn is_child_of_bihactl_run(server: u32) -> bool {
-    let text = |file: String| fs::read_to_string(file).unwrap_or_default();
-    let stat = text(format!("/proc/{server}/stat"));
-    // The name in parentheses may have blanks (proc(5)).
-    let parent = stat.rsplit_once(") ").and_then(|(_, rest)| rest.split(' ').nth(1));
-    let words = parent.map(|pid| text(format!("/proc/{pid}/cmdline"))).unwrap_or_default();
-    let mut words = words.split('\0');
-    words.next().is_some_and(|program| program.ends_with("bihactl")) && words.next() == Some("run")
+    let parent = Process::new(server.cast_signed()).and_then(|server| Process::new(server.stat()?.ppid));
+    let words = parent.and_then(|parent| parent.cmdline()).unwrap_or_default();
+    matches!(&words[..], [program, command, ..] if program.ends_with("bihactl") && command == "run")
 }
 
 impl LocalServer {

@@ -417,7 +417,7 @@ mod tests {
         config.host("127.0.0.1").port(silent.local_addr().expect("address").port()).user("u");
         let timeout = Duration::from_millis(120);
         let start = Instant::now();
-        let tls = Tls::plain("127.0.0.1").expect("configured");
+        let tls = Tls::plain();
         let error = Client::connect(config, tls, timeout).err().expect("nobody answers");
         assert!(matches!(error, SqlError::Silent(given) if given == timeout), "{error:?}");
         assert!(start.elapsed() >= timeout);

@@ -62,7 +62,7 @@ impl Refusal {
                 Some(error) if error.get_ref().is_some_and(|inner| inner.is::<NotScram>()) => {
                     Some(Refusal::NotAllowed)
                 }
-                Some(_) => tls_error(cause).map(|_| Refusal::NotAllowed),
+                Some(_) => tls::is_tls_error(cause).then_some(Refusal::NotAllowed),
                 // The client library has no type for this, only its message.
                 None if cause.to_string() == "password missing" => Some(Refusal::NoPassword),
                 // The server lacks TLS, channel binding or a supported authentication method.
@@ -426,17 +426,10 @@ fn addresses(parameters: &Parameters, hosts: &[(String, u16)]) -> Result<Vec<((S
         .collect()
 }
 
-fn tls_error<'a>(cause: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
-    cause.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref()
-}
-
 /// The library's own text says only "error connecting to server"; the cause is what helps.
 fn with_causes(error: &SqlError) -> String {
     match std::error::Error::source(error) {
-        Some(cause) if error.as_db_error().is_none() => match tls_error(cause) {
-            Some(rustls::Error::Other(why)) => why.to_string(),
-            _ => cause.to_string(),
-        },
+        Some(cause) if error.as_db_error().is_none() => cause.to_string(),
         _ => super::describe(error),
     }
 }

@@ -6,6 +6,9 @@
 use std::fs;
 use std::path::Path;
 
+use procfs::process::{MMapPath, MemoryMap, Process};
+use procfs::{Current, Meminfo, ProcessCGroup};
+
 const KB: u64 = 1 << 10;
 const MB: u64 = 1 << 20;
 
@@ -39,18 +42,16 @@ struct Pool {
 /// Why a server that needs `bytes` of shared memory would not get them. `huge_page` is the size of the pages, if it
 /// insists on huge ones; 0 stands for the machine's usual size. What cannot be found out counts as sufficient.
 pub fn shortage(bytes: u64, huge_page: Option<u64>, held: Held) -> Option<String> {
-    let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let meminfo = Meminfo::current().ok()?;
     if let Some(size) = huge_page {
-        let size = if size > 0 { size } else { field(&meminfo, "Hugepagesize")? };
+        let size = if size > 0 { size } else { meminfo.hugepagesize? };
         return too_few_pages(bytes, held, pool(size)?);
     }
     let counts = fs::read_to_string("/proc/sys/vm/overcommit_memory").is_ok_and(|mode| mode.trim() == "2");
     let machine = Machine {
-        total: field(&meminfo, "MemTotal")? + field(&meminfo, "SwapTotal")?,
-        group: group_limit(Path::new("/sys/fs/cgroup"), &fs::read_to_string("/proc/self/cgroup").ok()?),
-        left: counts
-            .then(|| Some(field(&meminfo, "CommitLimit")?.saturating_sub(field(&meminfo, "Committed_AS")?)))
-            .flatten(),
+        total: meminfo.mem_total + meminfo.swap_total,
+        group: group_limit(Path::new("/sys/fs/cgroup"), &Process::myself().ok()?.cgroups().ok()?.0),
+        left: meminfo.commit_limit.filter(|_| counts).map(|limit| limit.saturating_sub(meminfo.committed_as)),
     };
     too_little(bytes, held, machine)
 }
@@ -79,12 +80,6 @@ fn too_little(bytes: u64, held: Held, machine: Machine) -> Option<String> {
         .then(|| format!("the server needs {} MB of shared memory, but {who} {} MB", bytes / MB, limit / MB))
 }
 
-/// A field of /proc/meminfo, in bytes.
-fn field(meminfo: &str, name: &str) -> Option<u64> {
-    let value = meminfo.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-    Some(value.split_whitespace().next()?.parse::<u64>().ok()? * KB)
-}
-
 fn pool(page: u64) -> Option<Pool> {
     let directory = format!("/sys/kernel/mm/hugepages/hugepages-{}kB", page / KB);
     let number =
@@ -93,20 +88,18 @@ fn pool(page: u64) -> Option<Pool> {
     Some(Pool { page, free: number("free_hugepages")?.saturating_sub(number("resv_hugepages")?) + may_come })
 }
 
-/// The least memory that a process's control groups allow, in bytes. `groups` is the content of `/proc/PID/cgroup`. In a
-/// container it may name directories that only the host has; the container's own is the topmost one then.
-fn group_limit(root: &Path, groups: &str) -> Option<u64> {
-    let limits = groups.lines().flat_map(|line| {
-        let mut parts = line.splitn(3, ':').skip(1);
-        let (kind, path) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
-        let (top, file) = match kind {
-            "" => (root.to_owned(), "memory.max"),
-            kind if kind.split(',').any(|kind| kind == "memory") => {
+/// The least memory that a process's control groups allow, in bytes. In a container `groups`
+/// may name directories that only the host has; the container's own is the topmost one then.
+fn group_limit(root: &Path, groups: &[ProcessCGroup]) -> Option<u64> {
+    let limits = groups.iter().flat_map(|group| {
+        let (top, file) = match group.hierarchy {
+            0 => (root.to_owned(), "memory.max"),
+            _ if group.controllers.iter().any(|name| name == "memory") => {
                 (root.join("memory"), "memory.limit_in_bytes")
             }
             _ => return Vec::new(),
         };
-        let own = top.join(path.trim_start_matches('/'));
+        let own = top.join(group.pathname.trim_start_matches('/'));
         let all = own.ancestors().take_while(|directory| directory.starts_with(&top));
         all.filter_map(|directory| fs::read_to_string(directory.join(file)).ok()?.trim().parse().ok())
             .collect::<Vec<u64>>()
@@ -114,19 +107,15 @@ fn group_limit(root: &Path, groups: &str) -> Option<u64> {
     limits.min()
 }
 
-/// The shared memory of a process, by the content of `/proc/PID/maps`.
-pub fn held(maps: &str) -> Held {
+/// The shared memory among the mappings of a process.
+pub fn held(maps: impl IntoIterator<Item = MemoryMap>) -> Held {
     let mut held = Held::default();
-    for line in maps.lines() {
-        let size = || {
-            let (from, to) = line.split_whitespace().next()?.split_once('-')?;
-            u64::from_str_radix(to, 16).ok()?.checked_sub(u64::from_str_radix(from, 16).ok()?)
-        };
-        // With shared_memory_type = sysv it is named after its key.
-        if line.ends_with(" /dev/zero (deleted)") || line.contains(" /SYSV") {
-            held.plain += size().unwrap_or(0);
-        } else if line.ends_with(" /anon_hugepage (deleted)") {
-            held.huge += size().unwrap_or(0);
+    for MemoryMap { address: (start, end), pathname, .. } in maps {
+        match pathname {
+            MMapPath::Vsys(_) => held.plain += end - start,
+            MMapPath::Path(path) if path == *"/dev/zero (deleted)" => held.plain += end - start,
+            MMapPath::Path(path) if path == *"/anon_hugepage (deleted)" => held.huge += end - start,
+            _ => {}
         }
     }
     held
@@ -135,6 +124,9 @@ pub fn held(maps: &str) -> Held {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use procfs::process::MemoryMaps;
+    use procfs::{FromRead, ProcessCGroups};
+
     use super::*;
 
     const GB: u64 = 1 << 30;
@@ -169,7 +161,10 @@ mod tests {
                     7f1000000000-7f1000400000 rw-s 00000000 00:0f 6 /anon_hugepage (deleted)\n\
                     7f2000000000-7f2000001000 r--p 00000000 08:01 7 /usr/lib/libc.so.6\n\
                     7f2000001000-7f2000002000 rw-p 00000000 00:00 0 \n";
-        assert_eq!(held(maps), Held { plain: 2 * MB, huge: 4 * MB });
+        assert_eq!(
+            held(MemoryMaps::from_read(maps.as_bytes()).unwrap()),
+            Held { plain: 2 * MB, huge: 4 * MB }
+        );
     }
 
     #[test]
@@ -184,14 +179,10 @@ mod tests {
         write("a/memory.max", "1000\n");
         write("a/b/memory.max", "max\n");
         write("memory/memory.limit_in_bytes", "2000\n");
-        assert_eq!(group_limit(root.path(), "0::/a/b\n"), Some(1000));
-        assert_eq!(group_limit(root.path(), "0::/\n"), None);
-        assert_eq!(group_limit(root.path(), "5:cpu:/\n4:memory:/only/on/the/host\n0::/\n"), Some(2000));
-    }
-
-    #[test]
-    fn fields_are_read_in_bytes() {
-        assert_eq!(field("MemTotal:       24683716 kB\nMemFree:  1 kB\n", "MemFree"), Some(KB));
-        assert_eq!(field("MemTotal:       24683716 kB\n", "SwapTotal"), None);
+        let limit =
+            |groups: &str| group_limit(root.path(), &ProcessCGroups::from_read(groups.as_bytes()).unwrap().0);
+        assert_eq!(limit("0::/a/b\n"), Some(1000));
+        assert_eq!(limit("0::/\n"), None);
+        assert_eq!(limit("5:cpu:/\n4:memory:/only/on/the/host\n0::/\n"), Some(2000));
     }
 }

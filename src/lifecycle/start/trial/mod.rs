@@ -219,9 +219,9 @@ fn missing_memory(running: &Running) -> Option<String> {
     // The values are in MB, rounded up, and in blocks of 8 kB.
     let needed = number(c"shared_memory_size").saturating_sub(1) << 20;
     let buffers = number(c"shared_buffers") >> 7;
-    let maps = fs::read_to_string(format!("/proc/{}/maps", running.pid)).unwrap_or_default();
+    let maps = procfs::process::Process::new(running.pid).and_then(|server| server.maps());
     let huge_page = (text(c"huge_pages") == "on").then(|| number(c"huge_page_size") << 10);
-    let shortage = memory::shortage(needed, huge_page, memory::held(&maps))?;
+    let shortage = memory::shortage(needed, huge_page, memory::held(maps.into_iter().flatten()))?;
     let connections = text(c"max_connections");
     Some(format!("{shortage} (shared_buffers is {buffers} MB, and max_connections is {connections})"))
 }

@@ -1,22 +1,17 @@
 //! Whether a server could listen where its settings say. Nothing listens for the answer, so that no client connects to a
 //! server that is none.
 
-use std::fs;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 
+use procfs::net::{self, TcpState};
 use rustix::fs::{Access, access};
 
 /// Why a server could not listen on `port` at any of these addresses (`listen_addresses`). One is enough for PostgreSQL.
 /// `own_port` is that of the running server, which gives it up.
 pub fn refused_addresses(addresses: &str, port: u16, own_port: u16) -> Option<String> {
-    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| fs::read_to_string(path).unwrap_or_default());
-    let taken = if port == own_port {
-        Vec::new()
-    } else {
-        tables.iter().flat_map(|table| listeners(table)).collect()
-    };
+    let taken = if port == own_port { Vec::new() } else { listeners() };
     let tried: Vec<io::Result<()>> = items(addresses)
         .map(|name| could_listen(name, port, own_port, &taken).map_err(|e| named(name, &e)))
         .collect();
@@ -64,26 +59,10 @@ fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
     a.port() == b.port() && (a.ip() == b.ip() || (all && a.is_ipv4() == b.is_ipv4()))
 }
 
-/// Where programs listen, by the content of `/proc/net/tcp` or `/proc/net/tcp6`.
-fn listeners(table: &str) -> Vec<SocketAddr> {
-    const LISTENS: &str = "0A";
-    let read = |line: &str| {
-        let mut fields = line.split_whitespace().skip(1);
-        let (ip, port) = fields.next()?.split_once(':')?;
-        (fields.nth(1)? == LISTENS).then_some(())?;
-        // The kernel prints each 32 bits of the address as a number of this machine.
-        let words = ip
-            .as_bytes()
-            .chunks(8)
-            .map(|word| Some(u32::from_str_radix(std::str::from_utf8(word).ok()?, 16).ok()?.to_ne_bytes()));
-        let bytes = words.collect::<Option<Vec<_>>>()?.concat();
-        let ip: IpAddr = match bytes.len() {
-            4 => <[u8; 4]>::try_from(bytes).ok()?.into(),
-            _ => <[u8; 16]>::try_from(bytes).ok()?.into(),
-        };
-        Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
-    };
-    table.lines().filter_map(read).collect()
+/// Where programs listen. A kernel without IPv6 lacks the second table.
+fn listeners() -> Vec<SocketAddr> {
+    let sockets = [net::tcp(), net::tcp6()].into_iter().flatten().flatten();
+    sockets.filter(|socket| socket.state == TcpState::Listen).map(|socket| socket.local_address).collect()
 }
 
 /// Why a server could not make its sockets in one of these directories (`unix_socket_directories`). PostgreSQL needs all
@@ -127,17 +106,6 @@ mod tests {
         assert!(text.contains("\"192.0.2.1\": "), "{text}");
         assert_eq!(refused_addresses("192.0.2.1, localhost", 1, 1), None);
         assert_eq!(refused_addresses("*", 1, 1), None);
-    }
-
-    #[test]
-    fn listeners_are_read_from_the_kernels_tables() {
-        let v4 = "  sl  local_address rem_address   st tx_queue\n   0: 0100007F:1538 00000000:0000 0A 0\n   \
-                  1: 0100007F:1539 0100007F:1538 01 0\n";
-        let v6 = "   0: 00000000000000000000000001000000:1538 00000000000000000000000000000000:0000 0A 0\n";
-        if cfg!(target_endian = "little") {
-            assert_eq!(listeners(v4), ["127.0.0.1:5432".parse().unwrap()]);
-            assert_eq!(listeners(v6), ["[::1]:5432".parse().unwrap()]);
-        }
     }
 
     #[test]

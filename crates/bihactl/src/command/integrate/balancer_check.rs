@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::http::{self, Connection, Framing};
+use crate::http::{self, Connection};
 use crate::outcome::refused;
 
 /// How long connecting and the answer may each take.
@@ -58,9 +58,8 @@ async fn passes(args: &CheckBalancer) -> io::Result<bool> {
             return Ok(matches!(timeout(TIMEOUT, socket.read_u8()).await??, b'N' | b'G'));
         }
     };
-    let head = timeout(TIMEOUT, Connection::new(socket).get(&args.address.to_string(), path, Framing::Close))
-        .await??;
-    Ok(head.status == 200)
+    let (mut connection, host) = (Connection::new(socket).await?, args.address.to_string());
+    Ok(timeout(TIMEOUT, connection.request("GET", &host, path)).await??.status() == 200)
 }
 
 #[cfg(test)]

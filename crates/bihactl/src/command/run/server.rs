@@ -236,13 +236,14 @@ impl<'a> Server<'a> {
         else {
             return Vec::new();
         };
-        let leads_to = |link: PathBuf, place: &Path| fs::read_link(link).is_ok_and(|found| found == place);
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        entries
-            .filter(|entry| {
-                leads_to(entry.path().join("cwd"), &pgdata) && leads_to(entry.path().join("exe"), &program)
+        procfs::process::all_processes()
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter(|process| {
+                process.cwd().is_ok_and(|cwd| cwd == pgdata) && process.exe().is_ok_and(|exe| exe == program)
             })
-            .filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))
+            .filter_map(|process| Pid::from_raw(process.pid))
             .collect()
     }
 }

@@ -9,7 +9,7 @@ use biha_io::{ListenAddress, unverified_tls};
 use tokio::net::TcpStream;
 
 use super::checks::{Endpoint, Silence};
-use crate::http::{self, Connection, Framing};
+use crate::http::{self, Connection};
 use crate::render;
 use crate::sql::{Answer, ClusterView, NodeView, ServerFacts};
 
@@ -58,10 +58,11 @@ fn request(node: &NodeView, address: (&str, u16), path: &str, is_tls: bool) -> i
     let tls = is_tls.then(unverified_tls::client_config).transpose().map_err(io::Error::other)?;
     let exchange = async {
         let mut connection = Connection::open(TcpStream::connect(address).await?, tls).await?;
-        let head = connection.get(&render::address(address.0, address.1), path, Framing::Length).await?;
+        let response = connection.request("GET", &render::address(address.0, address.1), path).await?;
+        let status = response.status().as_u16();
         let body: serde_json::Value =
-            serde_json::from_slice(&connection.body(head).await?).map_err(|_| http::not_a_node())?;
-        match head.status {
+            serde_json::from_slice(&http::body(response).await?).map_err(|_| http::not_a_node())?;
+        match status {
             200 if body["patroni"]["name"] == node.node_id().server_name() => Ok(()),
             200 => Err(io::Error::other("another node or program answers")),
             status => Err(io::Error::other(format!("status {status}: {}", body["reason"]))),

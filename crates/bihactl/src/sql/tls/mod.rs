@@ -5,34 +5,38 @@ mod verify;
 
 use std::future::Future;
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 
-use anyhow::{Context, Result};
-use rustls::ClientConfig;
-use rustls::pki_types::ServerName;
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use anyhow::Result;
+use biha_core::Diagnostic;
+use openssl::ssl::{Ssl, SslContext, SslVerifyMode};
+use openssl::x509::X509VerifyResult;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_openssl::SslStream;
 use tokio_postgres::config::SslMode as Negotiation;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
-use tokio_rustls::TlsConnector;
 
+use self::options::Identity;
 pub use self::options::{SslMode, TlsOptions};
 pub use self::verify::supports_channel_binding;
-use self::verify::{Verifier, end_point_hash};
+use self::verify::{end_point_hash, is_for_host};
 use super::scram_only::ScramOnly;
 use crate::ui;
-use crate::unverified_tls::AnyCertificate;
 
 /// One attempt to connect, with or without TLS.
 #[derive(Clone)]
 pub struct Tls {
     /// Whether the server is asked for TLS, and whether it may decline.
     pub negotiation: Negotiation,
-    config: Arc<ClientConfig>,
-    name: ServerName<'static>,
+    /// `None` for an attempt without TLS.
+    context: Option<SslContext>,
+    /// The name for SNI.
+    server_name: Option<String>,
+    /// The host that the certificate must name.
+    required_host: Option<String>,
     binds_channel: bool,
     /// See [`ScramOnly`].
     pub requires_scram: bool,
@@ -44,7 +48,7 @@ impl Tls {
     /// The attempts to connect to `host`, in order. Each is made only if the server has rejected the previous one.
     pub fn attempts(options: &TlsOptions, host: &str) -> Result<Vec<Tls>> {
         if host.starts_with('/') || options.mode == SslMode::Disable {
-            return Ok(vec![Tls::plain(host)?]);
+            return Ok(vec![Tls::plain()]);
         }
         let encrypted = |negotiation, identity| Tls::new(negotiation, options, host, identity);
         if options.mode >= SslMode::Require {
@@ -58,8 +62,8 @@ impl Tls {
         });
         let anonymous = identity.is_some().then(|| encrypted(Negotiation::Require, None));
         let attempts = match options.mode {
-            SslMode::Allow => [Tls::plain(host), encrypted(Negotiation::Require, identity)],
-            _ => [encrypted(Negotiation::Prefer, identity), Tls::plain(host)],
+            SslMode::Allow => [Ok(Tls::plain()), encrypted(Negotiation::Require, identity)],
+            _ => [encrypted(Negotiation::Prefer, identity), Ok(Tls::plain())],
         };
         attempts.into_iter().chain(anonymous).collect()
     }
@@ -78,47 +82,64 @@ impl Tls {
     }
 
     /// An attempt without TLS.
-    pub fn plain(host: &str) -> Result<Tls> {
-        Tls::new(Negotiation::Disable, &TlsOptions::default(), host, None)
+    pub fn plain() -> Tls {
+        Tls {
+            negotiation: Negotiation::Disable,
+            context: None,
+            server_name: None,
+            required_host: None,
+            binds_channel: false,
+            requires_scram: false,
+            started: Arc::default(),
+        }
     }
 
     fn new(
         negotiation: Negotiation,
         options: &TlsOptions,
         host: &str,
-        identity: Option<CertifiedKey>,
+        identity: Option<Identity>,
     ) -> Result<Tls> {
-        let provider = biha_io::crypto_provider();
-        let mut versions = rustls::ALL_VERSIONS.to_vec();
-        versions.retain(|version| !options.excluded_versions.contains(version));
-        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
-            .with_protocol_versions(&versions)
-            .context("the range of protocol versions includes neither TLSv1.2 nor TLSv1.3")?
-            .dangerous();
-        let builder = match options.trust()? {
-            None if !options.requires_channel_binding => {
-                builder.with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
-            }
-            trust => builder.with_custom_certificate_verifier(Arc::new(Verifier {
-                trust,
-                host: (options.mode == SslMode::VerifyFull).then(|| host.to_owned()),
-                algorithms: provider.signature_verification_algorithms,
-            })),
-        };
-        let config = match identity {
-            Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
-            None => builder.with_no_client_auth(),
-        };
-        // This name serves only for SNI, which rustls omits for an address.
-        let name = ServerName::try_from(host.to_owned()).ok().filter(|_| !options.omits_sni);
+        let sends_name = !options.omits_sni && host.parse::<IpAddr>().is_err();
         Ok(Tls {
             negotiation,
-            config: Arc::new(config),
-            name: name.unwrap_or(ServerName::IpAddress(Ipv4Addr::LOCALHOST.into())),
+            context: Some(options.context(identity)?),
+            server_name: sends_name.then(|| host.to_owned()),
+            required_host: (options.mode == SslMode::VerifyFull).then(|| host.to_owned()),
             binds_channel: options.requires_channel_binding,
-            requires_scram: false,
-            started: Arc::default(),
+            ..Tls::plain()
         })
+    }
+
+    /// Makes the handshake, and returns the stream with the hash for channel binding.
+    async fn handshake<S: Transport>(
+        &self,
+        context: &SslContext,
+        stream: S,
+    ) -> io::Result<(SslStream<S>, Option<Vec<u8>>)> {
+        let rejected = |why: String| {
+            io::Error::other(Diagnostic::new(format!("the server's certificate was rejected: {why}")))
+        };
+        let mut ssl = Ssl::new(context)?;
+        if let Some(name) = &self.server_name {
+            ssl.set_hostname(name)?;
+        }
+        let mut stream = SslStream::new(ssl, stream)?;
+        if let Err(error) = Pin::new(&mut stream).connect().await {
+            let verdict = stream.ssl().verify_result();
+            if context.verify_mode() == SslVerifyMode::PEER && verdict != X509VerifyResult::OK {
+                return Err(rejected(verdict.to_string()));
+            }
+            return Err(error.into_io_error().unwrap_or_else(io::Error::other));
+        }
+        let certificate =
+            stream.ssl().peer_certificate().ok_or_else(|| rejected("it is missing".to_owned()))?;
+        if let Some(host) = &self.required_host
+            && !is_for_host(&certificate, host)
+        {
+            return Err(rejected(format!("it does not match host name \"{host}\"")));
+        }
+        Ok((stream, end_point_hash(&certificate).filter(|_| self.binds_channel)))
     }
 
     /// Has the server agreed to use TLS?
@@ -144,20 +165,24 @@ impl<S: Transport> TlsConnect<S> for Tls {
 
     /// Without TLS this only applies [`ScramOnly`], because the library gives no other access to its sockets.
     fn connect(self, stream: S) -> Self::Future {
-        let is_plain = self.negotiation == Negotiation::Disable;
-        self.started.store(!is_plain, Ordering::Relaxed);
+        self.started.store(self.context.is_some(), Ordering::Relaxed);
         Box::pin(async move {
-            let (stream, end_point): (Box<dyn Transport>, _) = if is_plain {
-                (Box::new(stream), None)
-            } else {
-                let stream = TlsConnector::from(self.config).connect(self.name, stream).await?;
-                let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-                let end_point = certificate.filter(|_| self.binds_channel).and_then(end_point_hash);
-                (Box::new(stream), end_point)
+            let (stream, end_point): (Box<dyn Transport>, _) = match &self.context {
+                None => (Box::new(stream), None),
+                Some(context) => {
+                    let (stream, end_point) = self.handshake(context, stream).await?;
+                    (Box::new(stream), end_point)
+                }
             };
             Ok(ScramOnly::new(stream, self.requires_scram, end_point))
         })
     }
+}
+
+/// Whether this cause of a failed connection is a failure of TLS, and not of the socket.
+pub fn is_tls_error(cause: &(dyn std::error::Error + 'static)) -> bool {
+    let inner = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+    inner.is_some_and(|inner| inner.is::<openssl::ssl::Error>() || inner.is::<Diagnostic>())
 }
 
 /// A socket, with or without TLS.
@@ -166,3 +191,6 @@ pub trait Transport: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Transport for S {}
 
 type Protected = ScramOnly<Box<dyn Transport>>;
+
+#[cfg(test)]
+mod tests;

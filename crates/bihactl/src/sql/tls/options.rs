@@ -4,15 +4,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use biha_core::failure;
-use rustls::SupportedProtocolVersion;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::CertifiedKey;
-use rustls::version::{TLS12, TLS13};
+use openssl::pkey::{PKey, Private};
+use openssl::ssl::{SslContext, SslContextBuilder, SslFiletype, SslMethod, SslVerifyMode, SslVersion};
+use openssl::x509::X509;
+use openssl::x509::store::X509Lookup;
+use openssl::x509::verify::X509VerifyFlags;
 
-use super::verify::Trust;
 use crate::outcome::{Advice, failed};
 use crate::sql::Parameters;
 
@@ -37,8 +36,18 @@ const MODES: [(&str, SslMode); 6] = [
     ("verify-full", SslMode::VerifyFull),
 ];
 
-/// The protocol versions by libpq's names, with the minor number of each.
-const VERSIONS: [(&str, u8); 4] = [("TLSv1", 0), ("TLSv1.1", 1), ("TLSv1.2", 2), ("TLSv1.3", 3)];
+const VERSIONS: [(&str, SslVersion); 4] = [
+    ("TLSv1", SslVersion::TLS1),
+    ("TLSv1.1", SslVersion::TLS1_1),
+    ("TLSv1.2", SslVersion::TLS1_2),
+    ("TLSv1.3", SslVersion::TLS1_3),
+];
+
+/// A client's certificate, followed by those of its issuers, and its key.
+pub(super) struct Identity {
+    chain: Vec<X509>,
+    key: PKey<Private>,
+}
 
 /// How a connection is protected. The default is for the members' role: TLS if the server demands it, and no file of the user's.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,8 +55,8 @@ pub struct TlsOptions {
     pub mode: SslMode,
     pub requires_channel_binding: bool,
     pub(super) omits_sni: bool,
-    /// The protocol versions that must not be used.
-    pub(super) excluded_versions: Vec<&'static SupportedProtocolVersion>,
+    min_version: Option<SslVersion>,
+    max_version: Option<SslVersion>,
     uses_system_roots: bool,
     root_file: Option<PathBuf>,
     crl_file: Option<PathBuf>,
@@ -68,16 +77,14 @@ impl TlsOptions {
             Some(_) if uses_system_roots => bail!("sslrootcert=system requires sslmode=verify-full"),
             mode => mode.unwrap_or(SslMode::Prefer),
         };
-        let least = choice(parameters, "ssl_min_protocol_version", &VERSIONS)?.unwrap_or(u8::MIN);
-        let most = choice(parameters, "ssl_max_protocol_version", &VERSIONS)?.unwrap_or(u8::MAX);
-        let excluded = [(2, &TLS12), (3, &TLS13)].into_iter().filter(|(n, _)| !(least..=most).contains(n));
         let bindings = [("disable", false), ("prefer", false), ("require", true)];
         let sends_certificate = choice(parameters, "sslcertmode", &[("disable", false), ("allow", true)])?;
         Ok(TlsOptions {
             mode,
             requires_channel_binding: choice(parameters, "channel_binding", &bindings)? == Some(true),
             omits_sni: parameters.get("sslsni").is_some_and(|value| !value.starts_with('1')),
-            excluded_versions: excluded.map(|(_, version)| version).collect(),
+            min_version: choice(parameters, "ssl_min_protocol_version", &VERSIONS)?,
+            max_version: choice(parameters, "ssl_max_protocol_version", &VERSIONS)?,
             uses_system_roots,
             root_file: file("sslrootcert", "root.crt"),
             crl_file: file("sslcrl", "root.crl"),
@@ -96,11 +103,34 @@ impl TlsOptions {
         TlsOptions { mode: SslMode::Require, requires_channel_binding: true, ..TlsOptions::default() }
     }
 
-    /// What the server's certificate is verified against. As in libpq, it is verified in every mode if the root file exists.
-    pub(super) fn trust(&self) -> Result<Option<Trust>> {
-        let root_file = match existing(&self.root_file) {
-            _ if self.uses_system_roots => None,
-            Some(file) => Some(file.to_owned()),
+    /// Sets OpenSSL up as `initialize_SSL` in fe-secure-openssl.c does. `SslConnector` would read and trust the system's certificates.
+    pub(super) fn context(&self, identity: Option<Identity>) -> Result<SslContext> {
+        let mut context = SslContext::builder(SslMethod::tls_client())?;
+        context.set_min_proto_version(Some(self.min_version.unwrap_or(SslVersion::TLS1_2)))?;
+        context.set_max_proto_version(self.max_version)?;
+        // Asynchronous writes are repeated with another buffer.
+        context.set_mode(
+            openssl::ssl::SslMode::ACCEPT_MOVING_WRITE_BUFFER | openssl::ssl::SslMode::ENABLE_PARTIAL_WRITE,
+        );
+        self.add_trust(&mut context)?;
+        if let Some(Identity { mut chain, key }) = identity {
+            context.set_certificate(&chain.remove(0))?;
+            chain.into_iter().try_for_each(|issuer| context.add_extra_chain_cert(issuer))?;
+            context.set_private_key(&key)?;
+        }
+        Ok(context.build())
+    }
+
+    /// As in libpq, the server's certificate is verified in every mode if the root file exists.
+    fn add_trust(&self, context: &mut SslContextBuilder) -> Result<()> {
+        match existing(&self.root_file) {
+            _ if self.uses_system_roots => context.set_default_verify_paths()?,
+            Some(file) => {
+                let file = in_utf8(file)?;
+                context
+                    .set_ca_file(file)
+                    .map_err(|_| anyhow!("could not read \"{file}\" as certificates"))?;
+            }
             None if self.mode >= SslMode::VerifyCa => {
                 return Err(failed(format!(
                     "root certificate file \"{}\" does not exist",
@@ -108,21 +138,26 @@ impl TlsOptions {
                 ))
                 .hint("Name the file with sslrootcert or PGSSLROOTCERT."));
             }
-            None => return Ok(None),
-        };
-        Ok(Some(Trust { root_file, crl_file: existing(&self.crl_file).map(Path::to_owned) }))
+            None => return Ok(()),
+        }
+        context.set_verify(SslVerifyMode::PEER);
+        if let Some(file) = existing(&self.crl_file).map(in_utf8).transpose()? {
+            let store = context.cert_store_mut();
+            let loaded = store.add_lookup(X509Lookup::file())?.load_crl_file(file, SslFiletype::PEM);
+            loaded.map_err(|_| anyhow!("could not read \"{file}\" as certificate revocation lists"))?;
+            store.set_flags(X509VerifyFlags::CRL_CHECK | X509VerifyFlags::CRL_CHECK_ALL)?;
+        }
+        Ok(())
     }
 
     /// The client's certificate with its key. As in libpq, a missing certificate file is no error.
-    pub(super) fn identity(&self) -> Result<Option<CertifiedKey>> {
+    pub(super) fn identity(&self) -> Result<Option<Identity>> {
         let Some(file) = existing(&self.certificate_file) else { return Ok(None) };
-        let chain: Vec<CertificateDer<'static>> = read_pem(file)?;
+        let chain = read_chain(file).with_context(|| format!("could not read \"{}\"", file.display()))?;
         let key_file = self.key_file.as_deref().context("sslcert is set, but sslkey is not")?;
-        let key = read_key(key_file)
-            .and_then(|key| Ok(rustls::crypto::ring::sign::any_supported_type(&key)?))
+        let key = read_key(key_file, &chain[0])
             .with_context(|| format!("could not load private key file \"{}\"", key_file.display()))?;
-        // The checked constructor rejects certificates of version 1, and the server checks the pair anyway.
-        Ok(Some(CertifiedKey::new(chain, key)))
+        Ok(Some(Identity { chain, key }))
     }
 }
 
@@ -141,21 +176,19 @@ fn existing(file: &Option<PathBuf>) -> Option<&Path> {
     file.as_deref().filter(|file| file.exists())
 }
 
-/// The objects of one type in a PEM file; there is at least one.
-fn read_pem<T: PemObject>(file: &Path) -> Result<Vec<T>> {
-    let read = || {
-        let content = biha_io::read_user_file(file)?;
-        let content = content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&content);
-        let objects = T::pem_slice_iter(content).collect::<Result<Vec<_>, _>>()?;
-        if objects.is_empty() {
-            bail!("it has no PEM section of the expected type");
-        }
-        Ok(objects)
-    };
-    read().with_context(|| format!("could not read \"{}\"", file.display()))
+/// The functions of the crate openssl panic for other paths.
+fn in_utf8(file: &Path) -> Result<&str> {
+    file.to_str().with_context(|| format!("the name of \"{}\" is not in UTF-8", file.display()))
 }
 
-fn read_key(file: &Path) -> Result<PrivateKeyDer<'static>> {
+/// The certificates in a PEM file; there is at least one.
+fn read_chain(file: &Path) -> Result<Vec<X509>> {
+    let chain = X509::stack_from_pem(&biha_io::read_user_file(file)?)?;
+    ensure!(!chain.is_empty(), "it has no PEM section of the expected type");
+    Ok(chain)
+}
+
+fn read_key(file: &Path, certificate: &X509) -> Result<PKey<Private>> {
     let metadata = fs::metadata(file)?;
     if !metadata.is_file() {
         bail!("it is not a regular file");
@@ -165,8 +198,12 @@ fn read_key(file: &Path) -> Result<PrivateKeyDer<'static>> {
             .hint("Its mode must be 0600, or 0640 if it belongs to root."));
     }
     let content = biha_io::read_user_file(file)?;
-    let key = PrivateKeyDer::from_pem_slice(&content).ok().or_else(|| content.try_into().ok());
-    key.context("it has no unencrypted key in PEM or DER format")
+    // Without a passphrase OpenSSL would ask for one at the terminal.
+    let key = PKey::private_key_from_pem_passphrase(&content, b"")
+        .or_else(|_| PKey::private_key_from_der(&content));
+    let key = key.ok().context("it has no unencrypted key in PEM or DER format")?;
+    ensure!(certificate.public_key()?.public_eq(&key), "it does not match the certificate");
+    Ok(key)
 }
 
 #[cfg(test)]
@@ -183,13 +220,5 @@ mod tests {
         assert_eq!(options("sslrootcert=system").expect("valid").mode, SslMode::VerifyFull);
         assert!(options("sslrootcert=system sslmode=verify-ca").is_err());
         assert!(options("sslmode=verify").is_err());
-    }
-
-    #[test]
-    fn versions_outside_of_the_range_are_excluded() {
-        let excluded = |conninfo| options(conninfo).expect("valid").excluded_versions;
-        assert!(excluded("ssl_min_protocol_version=TLSv1").is_empty());
-        assert_eq!(excluded("ssl_min_protocol_version=TLSv1.3"), [&TLS12]);
-        assert_eq!(excluded("ssl_max_protocol_version=tlsv1.2"), [&TLS13]);
     }
 }

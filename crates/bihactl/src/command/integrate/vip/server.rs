@@ -1,6 +1,6 @@
 //! Asks the local server over HTTP whether it leads, and how long its lease still lasts.
 
-use std::io::{self, ErrorKind};
+use std::io::{self};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 use super::lease::{Lease, Millis, now};
-use crate::http::{self, Connection, Framing, not_a_node};
+use crate::http::{self, Connection, not_a_node};
 use crate::unverified_tls;
 
 /// The state that the server reports.
@@ -61,9 +61,10 @@ impl Server {
     async fn ask_on(&self, mut connection: Connection) -> io::Result<(Answer, Option<Connection>)> {
         // The lease's rest is counted from the moment of the question, which is before the server has read its clock.
         let asked = now();
-        let head = connection.get(&self.address.to_string(), "/primary", Framing::Length).await?;
-        let answer = understand(head.status, &connection.body(head).await?, asked)?;
-        Ok((answer, (!head.is_last).then_some(connection)))
+        let response = connection.request("GET", &self.address.to_string(), "/primary").await?;
+        let is_last = response.headers().get("connection").is_some_and(|value| value == "close");
+        let answer = understand(response.status().as_u16(), &http::body(response).await?, asked)?;
+        Ok((answer, (!is_last).then_some(connection)))
     }
 
     /// Waits before the next question; not any longer if the server ends the connection.
@@ -85,11 +86,7 @@ fn understand(status: u16, body: &[u8], asked: Millis) -> io::Result<Answer> {
         return Ok(Answer { lease: None, text: reason });
     }
     let (Some(rest), Some(length)) = (own["lease_remaining_ms"].as_u64(), own["lease_ms"].as_u64()) else {
-        return Err(io::Error::new(
-            ErrorKind::InvalidData,
-            "the server does not report its remaining lease time: its biha is older than this bihactl. \
-             Restart the server",
-        ));
+        return Err(not_a_node());
     };
     let text = format!("node {} leads in term {}", own["node"], own["term"]);
     Ok(Answer { lease: Some(Lease { end: asked + rest, length }), text })
@@ -124,7 +121,7 @@ mod tests {
         let follower = br#"{"reason":"this node is FOLLOWER","biha":{"lease_remaining_ms":null}}"#;
         let expected = Answer { lease: None, text: "this node is FOLLOWER".to_owned() };
         assert_eq!(understand(503, follower, 0).expect("understood"), expected);
-        assert!(understand(200, b"{}", 0).is_err(), "an older node");
+        assert!(understand(200, b"{}", 0).is_err(), "no lease");
         assert!(understand(200, b"<html>", 0).is_err());
     }
 
@@ -133,7 +130,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let mut server = Server::at(listener.local_addr().expect("its address"), false).expect("a runtime");
         let silence = server.ask(Duration::from_millis(50)).expect_err("nobody answers");
-        assert_eq!(silence.kind(), ErrorKind::TimedOut);
+        assert_eq!(silence.kind(), io::ErrorKind::TimedOut);
         thread::scope(|scope| {
             scope.spawn(move || {
                 // The first connection is that of the question before.
@@ -151,6 +148,6 @@ mod tests {
             assert!(waited.elapsed() < TIMEOUT, "the end of the connection ends the pause");
         });
         let gone = server.ask(TIMEOUT).expect_err("nobody is there");
-        assert_eq!(gone.kind(), ErrorKind::ConnectionRefused);
+        assert_eq!(gone.kind(), io::ErrorKind::ConnectionRefused);
     }
 }

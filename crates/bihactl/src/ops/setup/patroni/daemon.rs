@@ -1,13 +1,13 @@
 //! The Patroni process that manages the server.
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
+use std::ffi::OsString;
 use std::fs;
 use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
+use procfs::process::{Process, all_processes};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -57,38 +57,32 @@ impl Daemon {
     /// The process of this user that runs Patroni with this file or directory.
     pub fn find(configuration: &Path) -> Option<Daemon> {
         let configuration = fs::canonicalize(configuration).ok()?;
-        let mut pids = fs::read_dir("/proc")
-            .ok()?
-            .flatten()
-            .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        pids.find_map(|pid| Daemon::inspect(pid, &configuration))
+        all_processes().ok()?.flatten().find_map(|process| Daemon::inspect(&process, &configuration))
     }
 
-    fn inspect(pid: i32, configuration: &Path) -> Option<Daemon> {
+    fn inspect(process: &Process, configuration: &Path) -> Option<Daemon> {
+        let pid = process.pid;
         let handle = pidfd_open(Pid::from_raw(pid)?, PidfdFlags::empty()).ok()?;
-        let process = PathBuf::from(format!("/proc/{pid}"));
-        let (working_directory, command) =
-            (fs::read_link(process.join("cwd")).ok()?, fs::read(process.join("cmdline")).ok()?);
-        let words: Vec<&Path> = command
-            .split(|byte| *byte == 0)
-            .filter(|word| !word.is_empty())
-            .map(|word| Path::new(OsStr::from_bytes(word)))
-            .collect();
-        let [.., program, argument] = words[..] else { return None };
+        let (working_directory, words) = (process.cwd().ok()?, process.cmdline().ok()?);
+        let [.., program, argument] = &words[..] else { return None };
         // A wrapper such as a shell or sudo has the same last words.
-        let executable = fs::read_link(process.join("exe")).ok()?.file_name()?.to_string_lossy().into_owned();
-        let is_patroni = program.file_stem()? == "patroni"
+        let executable = process.exe().ok()?.file_name()?.to_string_lossy().into_owned();
+        let is_patroni = Path::new(program).file_stem()? == "patroni"
             && (executable.contains("python") || executable.starts_with("patroni"));
         if !is_patroni || fs::canonicalize(working_directory.join(argument)).ok()? != configuration {
             return None;
         }
-        let variables = String::from_utf8_lossy(&fs::read(process.join("environ")).ok()?).into_owned();
-        let pairs = variables.split('\0').filter_map(|variable| variable.split_once('='));
+        let text = |bytes: OsString| bytes.to_string_lossy().into_owned();
         Some(Daemon {
             pid,
             handle,
             working_directory,
-            environment: pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+            environment: process
+                .environ()
+                .ok()?
+                .into_iter()
+                .map(|(name, value)| (text(name), text(value)))
+                .collect(),
         })
     }
 

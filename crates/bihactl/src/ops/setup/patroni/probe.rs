@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::certificate::Chain;
-use crate::http::{self, Connection, Framing};
+use crate::http::{self, Connection, Response};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -65,15 +65,17 @@ impl Probe {
     /// A document that Patroni writes as one line.
     pub fn json(&self, path: &str) -> io::Result<Value> {
         with_timeout(async {
-            let (reply, mut connection) = self.send("GET", path).await?;
+            let (reply, response) = self.send("GET", path).await?;
             match reply.status {
-                200 => Ok(serde_json::from_str(&connection.line().await?.unwrap_or_default())?),
+                200 => Ok(serde_json::from_str(
+                    &http::line(&mut http::stream(response)).await?.unwrap_or_default(),
+                )?),
                 status => Err(io::Error::other(format!("status {status}"))),
             }
         })
     }
 
-    async fn send(&self, method: &str, path: &str) -> io::Result<(Reply, Connection)> {
+    async fn send(&self, method: &str, path: &str) -> io::Result<(Reply, Response)> {
         let socket = TcpStream::connect(&self.addresses[..]).await?;
         socket.set_nodelay(true)?;
         let from = socket.peer_addr()?;
@@ -82,13 +84,13 @@ impl Probe {
                 let stream = TlsConnector::from(tls.clone()).connect(from.ip().into(), socket).await?;
                 (
                     Chain::new(stream.get_ref().1.peer_certificates().unwrap_or_default()),
-                    Connection::new(stream),
+                    Connection::new(stream).await?,
                 )
             }
-            None => (Chain::default(), Connection::new(socket)),
+            None => (Chain::default(), Connection::new(socket).await?),
         };
-        let status = connection.request(method, &from.to_string(), path, Framing::Close).await?.status;
-        Ok((Reply { status, from, chain }, connection))
+        let response = connection.request(method, &from.to_string(), path).await?;
+        Ok((Reply { status: response.status().as_u16(), from, chain }, response))
     }
 }
 

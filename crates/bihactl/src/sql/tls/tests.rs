@@ -1,16 +1,18 @@
 //! Chains that the scenario with real servers does not present.
 
+use openssl::pkey::PKey;
+use openssl::ssl::SslMethod;
+use openssl::x509::X509;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer, KeyIdMethod,
     KeyPair, RevokedCertParams, date_time_ymd,
 };
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
 
 use super::*;
+use crate::sql::Parameters;
 
 struct Made {
-    der: CertificateDer<'static>,
+    certificate: X509,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -24,7 +26,10 @@ fn make(name: &str, parent: Option<&Made>, change: impl FnOnce(&mut CertificateP
         Some(parent) => params.signed_by(&key, &parent.issuer),
         None => params.self_signed(&key),
     };
-    Made { der: certificate.expect("signed").der().clone(), issuer: Issuer::new(params, key) }
+    Made {
+        certificate: X509::from_der(certificate.expect("signed").der()).expect("valid"),
+        issuer: Issuer::new(params, key),
+    }
 }
 
 fn authority(params: &mut CertificateParams) {
@@ -40,22 +45,30 @@ fn named(names: &[&str]) -> impl FnOnce(&mut CertificateParams) {
     |params| params.subject_alt_names = CertificateParams::new(names).expect("names").subject_alt_names
 }
 
-fn ders(certificates: &[&Made]) -> Vec<CertificateDer<'static>> {
-    certificates.iter().map(|made| made.der.clone()).collect()
-}
-
+/// Makes a handshake with a server that sends this chain.
 fn verify(roots: &[&Made], crls: Option<String>, chain: &[&Made], host: &str) -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let write = |name, text: &[u8]| {
-        std::fs::write(directory.path().join(name), text).map(|()| directory.path().join(name)).ok()
-    };
-    let roots: Vec<_> =
-        roots.iter().map(|root| X509::from_der(&root.der)?.to_pem()).collect::<Result<_, _>>()?;
-    let trust = Trust {
-        root_file: write("roots", &roots.concat()),
-        crl_file: crls.and_then(|crls| write("crls", crls.as_bytes())),
-    };
-    trust.verify(&chain[0].der, &ders(&chain[1..]), Some(host))
+    let roots: Vec<_> = roots.iter().map(|root| root.certificate.to_pem()).collect::<Result<_, _>>()?;
+    std::fs::write(directory.path().join("roots"), roots.concat())?;
+    if let Some(crls) = crls {
+        std::fs::write(directory.path().join("crls"), crls)?;
+    }
+    let path = directory.path().display();
+    let conninfo =
+        format!("sslmode=verify-full sslcertmode=disable sslrootcert={path}/roots sslcrl={path}/crls");
+    let client = Tls::attempts(&TlsOptions::new(&Parameters::parse(&conninfo)?)?, host)?.remove(0);
+
+    let mut server = SslContext::builder(SslMethod::tls_server())?;
+    server.set_certificate(&chain[0].certificate)?;
+    server.set_private_key(&*PKey::private_key_from_der(&chain[0].issuer.key().serialize_der())?)?;
+    for made in &chain[1..] {
+        server.add_extra_chain_cert(made.certificate.clone())?;
+    }
+    let (near, far) = tokio::io::duplex(1 << 16);
+    let mut server = SslStream::new(Ssl::new(&server.build())?, far)?;
+    let (connected, _) = crate::http::runtime()?
+        .block_on(async { tokio::join!(client.connect(near), Pin::new(&mut server).accept()) });
+    Ok(connected.map(drop)?)
 }
 
 fn accepts(file: &[&Made], chain: &[&Made], host: &str) -> bool {
@@ -124,39 +137,5 @@ fn the_common_name_counts_without_an_alternative_name_of_the_hosts_type() {
     ] {
         let leaf = make(common_name, None, named(names));
         assert_eq!(accepts(&[&leaf], &[&leaf], host), expected, "{common_name} {names:?} {host}");
-    }
-}
-
-#[test]
-fn a_server_must_have_the_key_of_its_certificate() {
-    let leaf = make("db", None, |_| ());
-    let handshake = |key: &KeyPair, version| -> Result<()> {
-        let provider = biha_io::crypto_provider();
-        let key = provider.key_provider.load_private_key(key.serialize_der().try_into().expect("a key"))?;
-        let identity = SingleCertAndKey::from(CertifiedKey::new(ders(&[&leaf]), key));
-        let server =
-            ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[version])?;
-        let server = server.with_no_client_auth().with_cert_resolver(Arc::new(identity));
-        let verifier =
-            Verifier { trust: None, host: None, algorithms: provider.signature_verification_algorithms };
-        let client = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[version])?;
-        let client = client.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
-        let mut client = ClientConnection::new(Arc::new(client.with_no_client_auth()), "db".try_into()?)?;
-        let mut server = ServerConnection::new(Arc::new(server))?;
-        while client.is_handshaking() {
-            let (mut request, mut reply) = (Vec::new(), Vec::new());
-            client.write_tls(&mut request)?;
-            server.read_tls(&mut &request[..])?;
-            server.process_new_packets()?;
-            server.write_tls(&mut reply)?;
-            ensure!(client.read_tls(&mut &reply[..])? > 0, "the handshake is stuck");
-            client.process_new_packets()?;
-        }
-        Ok(())
-    };
-    for version in rustls::ALL_VERSIONS {
-        handshake(leaf.issuer.key(), version).expect("its own key");
-        let error = handshake(&KeyPair::generate().expect("key"), version).expect_err("another key");
-        assert_eq!(error.downcast_ref(), Some(&Error::from(CertificateError::BadSignature)));
     }
 }
