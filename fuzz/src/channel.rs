@@ -288,6 +288,7 @@ fn next(bytes: &[u8], who: Who) -> Result<Option<(Envelope, usize)>, LinkError> 
         Some((node, _)) if from != node => Err(LinkError::WrongNode(from)),
         _ if envelope.to != THIS => Err(LinkError::NotForUs(envelope.to)),
         None if from == THIS => Err(LinkError::WrongNode(from)),
+        None if wire::announced_revision(bytes).is_none() => Ok(None),
         Some((node, known)) if found != known => Err(LinkError::OldIncarnation { node, found, known }),
         _ => Ok(Some((envelope, used))),
     }

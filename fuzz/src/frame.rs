@@ -12,11 +12,12 @@ pub fn run(data: &[u8]) {
     let mut input = Input(data);
     let cluster = u64::from(input.byte());
     let choice = input.u32();
-    // The envelope begins with its cluster.
+    // In the positional formats the envelope begins with its cluster.
     let body = [&cluster.to_le_bytes(), input.bytes(MAX_BODY - 8)].concat();
-    for version in 1..=PROTOCOL_VERSION {
+    for version in 1..PROTOCOL_VERSION {
         in_frame(version, cluster, &body, choice);
     }
+    in_frame(PROTOCOL_VERSION, cluster, &data[..data.len().min(MAX_BODY)], choice);
 }
 
 fn in_frame(version: u16, cluster: u64, body: &[u8], choice: u32) {
@@ -48,8 +49,11 @@ pub(crate) fn frame(version: u16, length: u32, cluster: u64, body: &[u8]) -> Vec
 fn check(bytes: &[u8]) {
     if let Ok(Some((envelope, used))) = wire::decode(bytes) {
         assert!(used <= bytes.len() && (HEADER_SIZE..=MAX_FRAME).contains(&used));
-        let again = wire::encode(&envelope).expect("what was decoded is small enough");
-        assert_eq!(wire::decode(&again), Ok(Some((envelope, again.len()))));
+        match wire::encode(&envelope) {
+            Ok(again) => assert_eq!(wire::decode(&again), Ok(Some((envelope, again.len())))),
+            // The names of the fields make a message larger than it was in a positional format.
+            Err(error) => assert!(matches!(error, wire::WireError::TooLarge(_)), "{error}"),
+        }
     }
     if let Ok(Some((welcome, used))) = wire::decode_welcome(bytes) {
         let again = wire::encode_welcome(ClusterId(1), &welcome).expect("small");

@@ -65,12 +65,12 @@ pub fn own_pages(known: Option<u32>) -> Option<Vec<LeaderWal>> {
 }
 
 /// Stores what the leader has said. Called by the controller.
-pub fn set_told(leader: NodeId, term: Term, pages: &[LeaderWal], is_complete: bool) {
-    TOLD.store(pages, |all_fit| (leader, term, is_complete && all_fit));
+pub fn set_told(leader: NodeId, term: Term, pages: &[LeaderWal]) {
+    TOLD.store(pages, |all_fit| (leader, term, all_fit));
 }
 
 /// What the last leader that this node has heard has said last; `None` if it has said nothing since shared memory was
-/// made, as a leader of biha 0.2.0. This stays when the leader is lost, and when this node takes its place.
+/// made. This stays when the leader is lost, and when this node takes its place.
 pub fn told() -> Option<Told> {
     let (pages, _, (leader, term, is_complete)) = TOLD.load();
     Some(Told { leader, term, wal: LeaderWal::join(pages)?, is_complete })

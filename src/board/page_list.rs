@@ -51,7 +51,7 @@ impl<T: Copy> PageList<T> {
         let mut encoded = Vec::new();
         let is_complete = pages.iter().all(|page| {
             let fits = |packed: &Vec<u8>| encoded.len() + LENGTH + packed.len() <= self.bytes().len();
-            let packed = wire::pack(&(page, page.logical.failover_flags()));
+            let packed = wire::pack(page);
             let Some(packed) = packed.ok().filter(fits) else { return false };
             encoded.extend((packed.len() as u32).to_ne_bytes());
             encoded.extend(packed);
@@ -84,9 +84,7 @@ impl<T: Copy> PageList<T> {
         let mut rest = encoded.as_slice();
         let next_page = || {
             let length = u32::from_ne_bytes(rest.split_off(..LENGTH)?.try_into().ok()?);
-            let (mut page, flags): (LeaderWal, _) = wire::unpack(rest.split_off(..length as usize)?).ok()?;
-            page.logical.set_failover_flags(flags);
-            Some(page)
+            wire::unpack(rest.split_off(..length as usize)?).ok()
         };
         (std::iter::from_fn(next_page).collect(), header.serial, header.label)
     }

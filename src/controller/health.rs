@@ -30,7 +30,7 @@ const MAX_WEB_SILENCE: u32 = 30;
 struct Report {
     problems: Vec<Problem>,
     incidents: Incidents,
-    /// There is no evidence against the server. Earlier releases do not send this field.
+    /// There is no evidence against the server.
     passes_probe: bool,
     /// The version of the cluster parameters with which the server has failed after a restart.
     failed_version: Option<i32>,
@@ -139,7 +139,6 @@ impl Controller {
             Message::Goodbye(Goodbye::CleanStop) => {
                 self.incidents.record().ledger.note_clean_stop(envelope.from, envelope.term)
             }
-            Message::Reads(_) => self.repeat_health_report(),
             _ => {}
         }
     }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use biha_core::{Envelope, LeaderWal, Message, Millis, NodeId, Page, ReceivedPages, wire};
+use biha_core::{Envelope, LeaderWal, Message, Millis, NodeId, ReceivedPages};
 
 use super::Controller;
 use crate::board::leader_wal;
@@ -61,15 +61,7 @@ impl Controller {
     pub(super) fn tell_leader_wal(&mut self, beside: &Envelope) {
         let to = beside.to;
         let newest = match &beside.message {
-            Message::Heartbeat(_) if self.reads_pages(to) => self.leader_wal.own(),
-            // Until the member has announced what it reads, it would take the first page for the whole list.
-            Message::Heartbeat(_)
-                if self.network.revision_of(to) <= wire::FIRST_ANNOUNCED
-                    && self.leader_wal.own().len() > 1 =>
-            {
-                return;
-            }
-            Message::Heartbeat(_) => self.leader_wal.own().iter().take(1).cloned().collect(),
+            Message::Heartbeat(_) => self.leader_wal.own(),
             Message::HeartbeatAck(ack) => {
                 let timeline = ack.position.map_or(0, |position| position.timeline);
                 let report =
@@ -83,32 +75,19 @@ impl Controller {
         }
     }
 
-    fn reads_pages(&self, member: NodeId) -> bool {
-        self.network.revision_of(member) >= Page::REVISION
-    }
-
     /// Keeps for the agent what the leader says, or a follower says to this leader.
     pub(super) fn take_leader_wal(&mut self, envelope: &Envelope) {
         let Message::LeaderWal(wal) = &envelope.message else { return };
         let (from, term, leader) = (envelope.from, envelope.term, self.node.view().leader);
-        if leader == Some(from) && !self.reads_pages(from) && wal.page.is_none() {
-            leader_wal::set_told(from, term, &[wal.clone().limited()], !wal.is_full());
-        } else if leader == Some(from) {
+        if leader == Some(from) {
             if let Some(pages) = self.leader_wal.receiving.entry(from).or_default().add(wal.clone()) {
-                leader_wal::set_told(from, term, &pages, true);
+                leader_wal::set_told(from, term, &pages);
             }
         } else if leader == Some(self.node.hard().node)
             && term == self.node.hard().term
             && let Some((_, archived)) = wal.archived
         {
             leader_wal::heard_unarchived(from, archived.saturating_add(1));
-        }
-    }
-
-    /// A follower of an earlier release knows only the slots of the first page, and reports that its copies are ready.
-    pub(super) fn note_unlisted_slots(&self, envelope: &mut Envelope) {
-        if let Message::HeartbeatAck(ack) = &mut envelope.message {
-            ack.lacks_slots |= self.leader_wal.own.len() > 1 && !self.reads_pages(envelope.from);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use biha_core::{Diagnostic, Disconnect, Input, Message, NodeId, OwnAddress, wire};
+use biha_core::{Diagnostic, Disconnect, Input, Message, NodeId, OwnAddress};
 use biha_io::{ConnState, NetEvent, TlsConfig};
 
 use super::Controller;
@@ -28,26 +28,18 @@ impl Controller {
                 CHANNEL.detail(|| format!("biha: connected to node {peer}"));
                 // The core's hello comes first.
                 self.feed(Input::Connected(peer));
-                for message in wire::ANNOUNCEMENTS {
-                    self.send(&self.node.envelope(peer, message));
-                }
                 self.send_newest_events(peer);
                 self.send_secrets(peer);
                 self.repeat_health_report();
             }
             NetEvent::Unreached(peer) => self.feed(Input::Unreached(peer)),
             NetEvent::Found(peer, host, port) => self.feed(Input::Found(peer, host, port)),
-            NetEvent::Message(mut envelope) => {
+            NetEvent::Message(envelope) => {
                 self.take_secrets(&envelope);
                 self.take_health(&envelope);
                 self.observer.received(&envelope, self.node.config());
                 log_message("from", envelope.from, &envelope.message);
                 self.take_leader_wal(&envelope);
-                self.note_unlisted_slots(&mut envelope);
-                // Some events could not be sent before the peer had announced that it reads them.
-                if envelope.message == Message::Reads(3) {
-                    self.send_newest_events(envelope.from);
-                }
                 // The core would take these periodic reports as a sign that their sender takes part in elections.
                 if !matches!(envelope.message, Message::Secrets(_) | Message::Health(_)) {
                     self.feed(Input::Message(envelope));

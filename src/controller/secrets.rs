@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
 use std::time::Duration;
 
-use biha_core::{ClusterId, Envelope, EventKind, Incarnation, Message, Millis, NodeId, NodeState, Revision};
+use biha_core::{ClusterId, Envelope, EventKind, Incarnation, Message, Millis, NodeId, NodeState};
 use biha_io::secrets::{Effects, Input, Keeper, NewTls, Output, Peer, Presence, SecretsReport, Version};
 use biha_io::{ConnectionMark, Network};
 use parking_lot::Mutex;
@@ -20,14 +20,10 @@ use crate::members::role;
 use crate::pg::{clock, worker};
 use crate::settings::guc;
 
-/// The first revision that reads [`Message::Secrets`].
-const REVISION: Revision = 4;
 /// How often the keeper looks for an edit of the password file.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// An unchanged report is repeated after so many ms, because a node ignores it until it knows the sender as a member.
 const REPORT_INTERVAL: Millis = 2000;
-/// A node announces its revision within so many ms after its hello.
-const ANNOUNCEMENT_TIMEOUT: Millis = 1000;
 /// The leader's connections are renewed so many ms apart, so that it keeps its quorum.
 const RECONNECT_INTERVAL: Millis = 1000;
 
@@ -41,8 +37,8 @@ pub(super) struct Secrets {
     results: Receiver<(Output, Effects)>,
     output: Option<Output>,
     reported_at: Millis,
-    /// The incarnation of each member, and when it was first heard.
-    incarnations: BTreeMap<NodeId, (Incarnation, Millis)>,
+    /// The incarnation of each member.
+    incarnations: BTreeMap<NodeId, Incarnation>,
     renewal: Option<Renewal>,
 }
 
@@ -115,14 +111,9 @@ impl Controller {
         input.has_default_paths = CertificateFiles::configured().are_default();
         for seen in status.members.iter().filter(|seen| seen.id != status.node) {
             let Some(member) = status.config.members.get(&seen.id) else { continue };
-            let is_older = self.network.revision_of(seen.id) < REVISION
-                && incarnations
-                    .get(&seen.id)
-                    .is_some_and(|(_, at)| status.published > at + ANNOUNCEMENT_TIMEOUT);
             let report = known.remove(&seen.id).and_then(|peer| peer.report);
             let presence = match seen.online {
                 _ if !input.has_tls => Presence::Unable,
-                true if is_older && report.is_none() => Presence::Unable,
                 true => Presence::Online,
                 false if seen.last_known == NodeState::FollowerOffered => Presence::Repairing,
                 false => Presence::Away,
@@ -137,14 +128,11 @@ impl Controller {
     pub(super) fn take_secrets(&mut self, envelope: &Envelope) {
         let Secrets { input, incarnations, .. } = &mut self.secrets;
         let Some(peer) = input.peers.get_mut(&envelope.from).filter(|_| input.has_tls) else { return };
-        if incarnations.get(&envelope.from).is_none_or(|(known, _)| *known != envelope.incarnation) {
-            incarnations.insert(envelope.from, (envelope.incarnation, clock::boottime()));
+        if incarnations.insert(envelope.from, envelope.incarnation) != Some(envelope.incarnation) {
             peer.report = None;
         }
-        match &envelope.message {
-            Message::Secrets(report) => peer.report = SecretsReport::decode(report),
-            Message::Reads(revision) if *revision >= REVISION => self.send_secrets(envelope.from),
-            _ => {}
+        if let Message::Secrets(report) = &envelope.message {
+            peer.report = SecretsReport::decode(report);
         }
     }
 

@@ -82,7 +82,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// The command that makes `target` the leader. With the default drain it is one that every release understands.
+    /// The command that makes `target` the leader.
     pub fn set_leader(target: NodeId, drain: Drain) -> Command {
         match drain {
             Drain::DEFAULT => Command::SetLeader(target),

@@ -43,12 +43,6 @@ impl Drain {
         if self.timeout == 0 { 0 } else { self.budget.saturating_sub(PREWARM_RESERVE) / PREWARM_DIVISOR }
     }
 
-    /// Whether only the budget distinguishes this from the default. A leader of an older release may then ignore it.
-    pub(crate) fn is_optional(self) -> bool {
-        let defaults = Drain::default_within(self.budget).timeout..=Drain::DEFAULT.timeout;
-        self.on_timeout == Drain::DEFAULT.on_timeout && defaults.contains(&self.timeout)
-    }
-
     /// Deducts elapsed time from the budget.
     pub(crate) fn after(self, elapsed: Millis) -> Drain {
         Drain { budget: self.budget.saturating_sub(elapsed.try_into().unwrap_or(u32::MAX)), ..self }

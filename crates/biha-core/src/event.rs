@@ -31,11 +31,9 @@ pub enum EventKind {
     Config,
     /// The node must be re-cloned.
     Reclone,
-    /// A command or callback of the administrator's was run. It stays in this node's own history, because version 0.1.0
-    /// does not know it.
+    /// A command or callback of the administrator's was run. It stays in this node's own history.
     Command,
-    /// A damaged page was repaired, or could not be, an obstacle to streaming was removed, or a repair was verified. It is sent
-    /// only to nodes that read version 3 of the frames, because older versions do not know it.
+    /// A damaged page was repaired, or could not be, an obstacle to streaming was removed, or a repair was verified.
     Repair,
 }
 

@@ -15,8 +15,7 @@
 //! Magic, version, and the crc at the end are the same in every version, so that a file of a newer version
 //! can be told from a damaged one.
 //!
-//! `biha.conf` has the lowest version that can represent the configuration, so that a node can go back to biha 0.1.0. Its
-//! bodies are in `formats/`.
+//! The bodies of each version are in `formats/`.
 
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -26,7 +25,7 @@ use crate::{ClusterConfig, ClusterId, HardState, Incarnation, KnownWal, NodeId, 
 /// Version of the format of `biha.state` that is written.
 pub const STATE_VERSION: u16 = 1;
 /// Newest version of the format of `biha.conf`.
-pub const CONFIG_VERSION: u16 = formats::codec::PROTOCOL_VERSION;
+pub const CONFIG_VERSION: u16 = 4;
 /// Largest body in bytes.
 pub const MAX_IMAGE_BODY: usize = 4 * 1024 * 1024;
 
@@ -123,12 +122,7 @@ fn decode_of_incarnation<T: DeserializeOwned>(
 
 /// The content of `biha.conf` for this configuration.
 pub fn encode_config(config: &ClusterConfig) -> Result<Vec<u8>, ImageError> {
-    match formats::version_for_config(config) {
-        1 => seal(CONFIG_MAGIC, 1, &[], &ConfigV1::from(config)),
-        2 => seal(CONFIG_MAGIC, 2, &[], &ConfigV2::from(config)),
-        3 => seal(CONFIG_MAGIC, 3, &[], &ConfigV3::from(config)),
-        version => seal(CONFIG_MAGIC, version, &[], &ConfigV4::try_from(config).map_err(invalid)?),
-    }
+    seal(CONFIG_MAGIC, CONFIG_VERSION, &[], &ConfigV4::try_from(config).map_err(invalid)?)
 }
 
 /// Decodes the content of `biha.conf`.

@@ -5,15 +5,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Lsn, NodeId, Revision, Timeline};
+use crate::{Lsn, NodeId, Timeline};
 
 /// The most slots of each kind in one message.
 const MAX_SLOTS: usize = 64;
 /// The longest name of a slot, in bytes: PostgreSQL has no longer ones.
 const MAX_NAME: usize = 63;
 /// The most bytes of decoding states in one message. One has some hundred, and four more for each transaction that has changed
-/// the catalog beside a long one. With this limit the largest message still fits into a frame. Version 0.3.0 ignores the states
-/// beyond 8 kB.
+/// the catalog beside a long one. With this limit the largest message still fits into a frame.
 const MAX_STATES: usize = 32 * 1024;
 
 /// The leader sends this beside its heartbeats, when it has changed and once a second.
@@ -26,8 +25,7 @@ pub struct LeaderWal {
     pub slots: Vec<KeptSlot>,
     /// Its logical ones.
     pub logical: LogicalSlots,
-    /// The place of this message among those that list all slots; `None` from a release that sends only the first message.
-    #[serde(skip)]
+    /// The place of this message among those that list all slots; `None` in a follower's report.
     pub page: Option<Page>,
 }
 
@@ -40,11 +38,6 @@ pub struct Page {
     pub index: u32,
     /// The number of pages in the list.
     pub count: u32,
-}
-
-impl Page {
-    /// The first revision that sends and reads more than one page.
-    pub const REVISION: Revision = 6;
 }
 
 /// The pages of a list that have arrived so far.
@@ -114,22 +107,7 @@ pub struct LogicalSlot {
     pub has_state: bool,
     /// Whether it is a failover slot, which PostgreSQL 17 and later can copy. `None` from version 0.7.0, which there lists only such
     /// slots, and without their states.
-    #[serde(skip)]
     pub failover: Option<bool>,
-}
-
-impl LogicalSlots {
-    /// The values of [`LogicalSlot::failover`], which are encoded separately.
-    pub fn failover_flags(&self) -> Vec<bool> {
-        self.slots.iter().map_while(|slot| slot.failover).collect()
-    }
-
-    /// Undoes [`LogicalSlots::failover_flags`].
-    pub fn set_failover_flags(&mut self, flags: Vec<bool>) {
-        for (slot, flag) in self.slots.iter_mut().zip(flags) {
-            slot.failover = Some(flag);
-        }
-    }
 }
 
 /// A state of decoding that PostgreSQL has saved.
@@ -138,6 +116,7 @@ pub struct DecodingState {
     /// Decoding can begin here with it.
     pub lsn: Lsn,
     /// The content of its file.
+    #[serde(with = "serde_bytes")]
     pub content: Vec<u8>,
 }
 
@@ -177,11 +156,6 @@ impl LeaderWal {
             all.logical.states.extend(page.logical.states);
             all
         })
-    }
-
-    /// Whether a further slot of one kind would not fit into this message.
-    pub fn is_full(&self) -> bool {
-        self.slots.len().max(self.logical.slots.len()) >= MAX_SLOTS
     }
 
     /// Leaves out the slots and states that do not fit into a message, and slots with names that PostgreSQL does not allow: the names get
@@ -263,15 +237,25 @@ mod tests {
     #[test]
     fn the_largest_message_fits_into_a_frame() {
         let name = "x".repeat(MAX_NAME);
-        let logical = logical_slot(&name, 1);
+        let (lsn, xid) = (Lsn(u64::MAX), u32::MAX);
+        let logical = LogicalSlot {
+            database: xid,
+            two_phase_at: lsn,
+            catalog_xmin: xid,
+            confirmed_flush: lsn,
+            ..logical_slot(&name, lsn.0)
+        };
         let logical = LogicalSlots {
             slots: vec![logical; MAX_SLOTS],
-            states: vec![DecodingState { lsn: Lsn(1), content: vec![0; MAX_STATES / MAX_SLOTS] }; MAX_SLOTS],
+            states: vec![DecodingState { lsn, content: vec![255; MAX_STATES / MAX_SLOTS] }; MAX_SLOTS],
             rewritten: Lsn(1),
             rows_kept: vec![(NodeId(1), 3); 64],
         };
-        let slots = vec![KeptSlot { name, restart_lsn: Lsn(1) }; MAX_SLOTS];
-        let packed = crate::wire::pack(&LeaderWal { archived: Some((1, 1)), slots, logical, page: None });
+        let slots = vec![KeptSlot { name, restart_lsn: lsn }; MAX_SLOTS];
+        let packed = cbor4ii::serde::to_vec(
+            Vec::new(),
+            &LeaderWal { archived: Some((1, 1)), slots, logical, page: None },
+        );
         assert!(packed.is_ok_and(|bytes| bytes.len() + 1024 < crate::wire::MAX_BODY));
     }
 

@@ -44,6 +44,7 @@ mod max_loss;
 mod merge;
 mod message;
 mod node;
+mod old_frames;
 pub mod parameters;
 mod planned;
 pub mod private_text;

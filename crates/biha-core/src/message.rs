@@ -1,6 +1,4 @@
-//! The messages between nodes. `formats/` has what is sent of [`Envelope`] and [`Message`]. All other types here are sent
-//! as they are: the order of their fields and variants is part of the format. A new field is skipped by serde, and gets a number in
-//! `formats/numbered.rs`.
+//! The messages between nodes. The names of the fields and variants are part of the format ([`crate::wire`]).
 
 use std::collections::BTreeSet;
 
@@ -18,7 +16,7 @@ use crate::{
 };
 
 /// A message with its addresses and the memory of its sender.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Envelope {
     /// The sender's cluster.
     pub cluster: ClusterId,
@@ -51,7 +49,7 @@ impl Envelope {
 }
 
 /// The kinds of messages.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Message {
     /// The first message on every new connection, from both sides.
     Hello(Hello),
@@ -70,7 +68,7 @@ pub enum Message {
     /// The last message of a controller.
     Goodbye(Goodbye),
     /// A configuration that is newer than the receiver's.
-    Config(Box<ClusterConfig>),
+    Config(#[serde(with = "crate::formats::as_stored")] Box<ClusterConfig>),
     /// A user's command, from the node where it was given to the leader.
     Forward {
         /// Number of the request at the sender.
@@ -90,7 +88,7 @@ pub enum Message {
     /// The receiver does not remember what it has said before, according to this memory. So its data
     /// directory is not the one that it had.
     Refused(PeerMemory),
-    /// From the leader: which WAL is still needed outside the cluster. It has version 3 of the frames.
+    /// From the leader: which WAL is still needed outside the cluster.
     LeaderWal(LeaderWal),
     /// Follows the hello: the sender reads the formats up to this revision.
     Reads(Revision),
@@ -107,17 +105,17 @@ pub enum Message {
     EvictionAck(Member),
     /// The leader asks the target of a switchover how far it has replayed.
     ReplayQuery,
-    /// The answer to [`Message::ReplayQuery`]; `None` from a release that does not know the query.
-    ReplayReply(Option<Lsn>),
-    /// The sender's copy of the cluster's secrets. It has version 4 of the frames, and the core ignores it.
+    /// The answer to [`Message::ReplayQuery`].
+    ReplayReply(Lsn),
+    /// The sender's copy of the cluster's secrets. The core ignores it.
     Secrets(Confidential),
-    /// The sender's problems, and its copy of what all nodes remember of incidents. It needs revision 5, and the core ignores it.
-    Health(Vec<u8>),
+    /// The sender's problems, and its copy of what all nodes remember of incidents. The core ignores it.
+    Health(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
 /// Bytes that must not appear in a log.
 #[derive(Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Confidential(pub Vec<u8>);
+pub struct Confidential(#[serde(with = "serde_bytes")] pub Vec<u8>);
 
 impl std::fmt::Debug for Confidential {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -125,7 +123,7 @@ impl std::fmt::Debug for Confidential {
     }
 }
 
-/// What a node can read. Revisions 1 to 4 are the versions of the formats. A higher one adds numbered fields to version 4.
+/// Which messages a node understands. A release that adds a message or a rule takes the next number.
 pub type Revision = u16;
 
 /// The first message on a connection. A hello from a newer incarnation of the leader proves that the older
@@ -243,19 +241,14 @@ pub struct Heartbeat {
     /// The leader's view of the members.
     pub peers: Vec<PeerView>,
     /// The results of the members' probes.
-    #[serde(skip)]
     pub probes: ProbeSummary,
     /// The leader has sealed its WAL at this position, so no shutdown checkpoint will follow.
-    #[serde(skip)]
     pub sealed_at: Option<Position>,
     /// The members whose data is not trusted, which may include the leader.
-    #[serde(skip)]
     pub unverified: BTreeSet<NodeId>,
     /// The replay of the followers that could lead next.
-    #[serde(skip)]
     pub replay: ReplayOutlook,
     /// The WAL that every later leader must have.
-    #[serde(skip)]
     pub replicated: Option<ReplicatedWal>,
 }
 
@@ -277,16 +270,12 @@ pub struct HeartbeatAck {
     /// The sender streams from this leader and its disks accept writes, so it could take over.
     pub streaming: bool,
     /// Consumers of the leader's replication slots could not continue at the sender.
-    #[serde(skip)]
     pub lacks_slots: bool,
     /// The result of the sender's probe; `None` if it has no probe.
-    #[serde(skip)]
     pub probe: Option<ProbeReport>,
-    /// The sender's replay; `None` from a referee or an earlier release.
-    #[serde(skip)]
+    /// The sender's replay; `None` from a referee.
     pub replay: Option<ReplayReport>,
     /// The sender's data is not trusted.
-    #[serde(skip)]
     pub is_unverified: bool,
 }
 
@@ -302,10 +291,8 @@ pub struct VoteRequest {
     /// Number of the hand-over in which the candidate is the target, if that is why it stands.
     pub handover: Option<u32>,
     /// An operator has accepted that the election does without missing WAL.
-    #[serde(skip)]
     pub accepts_loss: bool,
     /// The candidate's data is not trusted, or its replay is slow, so it would leave the election to a better node.
-    #[serde(skip)]
     pub is_last_resort: bool,
 }
 
@@ -324,20 +311,15 @@ pub struct VoteReply {
     /// another node than the candidate.
     pub last_leader_term: Option<Term>,
     /// What the voter knows about the WAL of the last leader.
-    #[serde(skip)]
     pub known_wal: Option<KnownWal>,
     /// The WAL that the next leader must have, as far as the voter knows.
-    #[serde(skip)]
     pub replicated: Option<ReplicatedWal>,
     /// The voter's server was promoted without an election, so the voter does not stand. `position` is where it left the WAL of
     /// elected leaders.
-    #[serde(skip)]
     pub is_promoted: bool,
     /// The candidate is a last resort, and the voter stands for election in its place.
-    #[serde(skip)]
     pub stands_instead: bool,
     /// The voter's data is not trusted.
-    #[serde(skip)]
     pub is_unverified: bool,
 }
 

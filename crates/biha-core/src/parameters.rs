@@ -96,6 +96,5 @@ pub const CONNECTION_TYPES: [&str; 5] = ["host", "hostssl", "hostnossl", "hostgs
 pub const MAX_COUNT: usize = 5000;
 /// The most bytes of JSON.
 pub const MAX_SIZE: usize = 4 << 20;
-/// The same up to biha 0.6.0. Such a follower cannot try a larger proposal, and as the leader it could change nothing. It is also the most
-/// bytes of one value.
-pub const SMALL_SIZE: usize = 30_000;
+/// The most bytes of one value.
+pub const MAX_VALUE_SIZE: usize = 30_000;

@@ -186,7 +186,7 @@ pub enum ScheduleEdit {
         /// `None` ends the job.
         progress: Option<JobProgress>,
     },
-    /// As [`ScheduleEdit::Add`], for a switchover that is skipped unless this node leads at that time. It needs revision 5.
+    /// As [`ScheduleEdit::Add`], for a switchover that is skipped unless this node leads at that time.
     AddSwitchoverFrom(WallTime, Task, NodeId),
 }
 

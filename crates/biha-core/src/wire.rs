@@ -1,4 +1,4 @@
-//! The format of the messages between nodes: frames whose bodies are encoded by `formats/codec.rs`.
+//! The format of the messages between nodes: frames, each of which has one [`Envelope`] in CBOR (RFC 8949).
 //!
 //! # Frames
 //! Every message travels in a frame. Its header does not depend on the codec. Integers are little-endian:
@@ -15,28 +15,22 @@
 //! A header with values out of bounds is refused before any memory is allocated or more bytes are awaited.
 //!
 //! # Versions
-//! A frame has the lowest version that can represent its message, so that nodes of biha 0.1.0 understand all that
-//! concerns them. The bodies of each version are in `formats/`.
+//! A node ignores the fields that it does not know, so a new field needs only a default (`#[serde(default)]`). An unknown message or
+//! version of the frames ends the connection. So a node announces its [`Revision`] after its hello, and gets nothing that came later.
 //!
-//! A node ends the connection if it gets a frame of a version that it does not know. So a node says after its hello what it
-//! reads ([`ANNOUNCEMENTS`]), with messages of version 1 that older nodes ignore, and gets no frame of a later version.
+//! A node that has not announced [`PLAIN_REVISION`] may run biha 0.7.0, and gets the frames of `old_frames/`.
 
 use serde::{Deserialize, Serialize};
 
 pub use crate::formats::codec::{MAX_BODY, PROTOCOL_VERSION, WireError, pack, unpack};
-use crate::formats::{self, EnvelopeV1, EnvelopeV2, EnvelopeV3, EnvelopeV4, Fields};
-use crate::{
-    ClusterId, Command, Envelope, Incarnation, Message, NodeId, Page, Revision, ScheduleEdit, Setting,
-};
+use crate::{ClusterId, Envelope, Incarnation, Message, NodeId, Revision, old_frames};
 
 /// What this release reads.
 pub const REVISION: Revision = 7;
-/// What a node is taken to read until it says more.
-pub const UNANNOUNCED: Revision = 2;
-/// The first of a node's [`ANNOUNCEMENTS`], which a higher revision may follow.
-pub const FIRST_ANNOUNCED: Revision = 3;
-/// What a node sends after its hello. Release 0.3.0 understands only the first message.
-pub const ANNOUNCEMENTS: [Message; 2] = [Message::Reads(FIRST_ANNOUNCED), Message::Reads(REVISION)];
+/// The revision of biha 0.7.0. An older node is refused, and a node is taken to read this revision until it announces more.
+pub const OLDEST_REVISION: Revision = 6;
+/// The first revision that reads version 5 of the frames.
+pub const PLAIN_REVISION: Revision = 7;
 /// Size of a frame's header in bytes.
 pub const HEADER_SIZE: usize = 22;
 /// Largest frame in bytes.
@@ -99,36 +93,39 @@ pub fn encode(envelope: &Envelope) -> Result<Vec<u8>, WireError> {
     encode_for(envelope, REVISION)
 }
 
-/// Encodes a frame for a node that [can read](can_read) the message. Optional fields are left out if it reads no numbered fields.
+/// Encodes a frame for a node that has announced this revision.
 pub fn encode_for(envelope: &Envelope, reader: Revision) -> Result<Vec<u8>, WireError> {
-    let fields = if reader < 4 { Fields::default() } else { Fields::of_message(&envelope.message)? };
-    let version = if fields.is_empty() { formats::version_for_message(&envelope.message) } else { 4 };
-    let body = match version {
-        1 => pack(&EnvelopeV1::from(envelope))?,
-        2 => pack(&EnvelopeV2::from(envelope))?,
-        3 => pack(&EnvelopeV3::from(envelope))?,
-        _ => pack(&EnvelopeV4 { v3: envelope.into(), fields })?,
-    };
-    Ok(frame(envelope.cluster, version, &body))
+    if reader < PLAIN_REVISION {
+        return Ok(frame(envelope.cluster, old_frames::VERSION, &old_frames::encode(envelope)?));
+    }
+    let body = cbor4ii::serde::to_vec(Vec::new(), envelope).map_err(|e| WireError::Body(e.to_string()))?;
+    if body.len() > MAX_BODY {
+        return Err(WireError::TooLarge(body.len()));
+    }
+    Ok(frame(envelope.cluster, PROTOCOL_VERSION, &body))
 }
 
-/// Can a node that has announced this revision read the message?
-pub fn can_read(reader: Revision, message: &Message) -> bool {
-    match message {
-        Message::Health(_) => reader >= 5,
-        // An earlier release would take this page for the whole list.
-        Message::LeaderWal(wal) if wal.page.is_some_and(|page| page.index > 0) => reader >= Page::REVISION,
-        Message::Forward { command: Command::Schedule(edit, _), .. }
-            if matches!(**edit, ScheduleEdit::AddSwitchoverFrom(..)) =>
-        {
-            reader >= 5
+/// Encodes the first frames of a connection: the hello, and the announcement of this node's revision.
+pub fn encode_greeting(hello: &Envelope, reader: Revision) -> Result<Vec<u8>, WireError> {
+    let mut frames = encode_for(hello, reader)?;
+    if reader < PLAIN_REVISION {
+        frames.extend(encode_for(&Envelope { message: old_frames::EVENT_REQUEST, ..*hello }, reader)?);
+    }
+    frames.extend(encode_for(&Envelope { message: Message::Reads(REVISION), ..*hello }, reader)?);
+    Ok(frames)
+}
+
+/// The revision that the first frames of a connection prove; `None` until they prove a supported one.
+pub fn announced_revision(mut frames: &[u8]) -> Option<Revision> {
+    if Header::read(frames).ok()??.version == PROTOCOL_VERSION {
+        return Some(PLAIN_REVISION);
+    }
+    loop {
+        let (envelope, used) = decode(frames).ok()??;
+        if let Message::Reads(revision @ OLDEST_REVISION..) = envelope.message {
+            return Some(revision);
         }
-        Message::Forward { command: Command::Set(changes), .. }
-            if changes.iter().any(|change| matches!(change, Setting::MaxReplayLag(_))) =>
-        {
-            reader >= 5
-        }
-        _ => reader >= formats::version_for_message(message),
+        frames = &frames[used..];
     }
 }
 
@@ -136,10 +133,8 @@ pub fn can_read(reader: Revision, message: &Message) -> bool {
 pub fn decode(bytes: &[u8]) -> Result<Option<(Envelope, usize)>, WireError> {
     let Some((header, body)) = open(bytes)? else { return Ok(None) };
     let envelope: Envelope = match header.version {
-        1 => unpack::<EnvelopeV1>(body)?.into(),
-        2 => unpack::<EnvelopeV2>(body)?.into(),
-        3 => unpack::<EnvelopeV3>(body)?.into(),
-        _ => unpack::<EnvelopeV4>(body)?.try_into()?,
+        PROTOCOL_VERSION => cbor4ii::serde::from_slice(body).map_err(|e| WireError::Body(e.to_string()))?,
+        version => old_frames::decode(version, body)?,
     };
     if envelope.cluster != header.cluster {
         return Err(WireError::Cluster { header: header.cluster, envelope: envelope.cluster });
@@ -162,7 +157,7 @@ fn frame(cluster: ClusterId, version: u16, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_SIZE + body.len());
     bytes.extend_from_slice(&MAGIC);
     bytes.extend_from_slice(&version.to_le_bytes());
-    // pack() has limited the body to MAX_BODY, so its length fits into 32 bits.
+    // The callers have limited the body to MAX_BODY, so its length fits into 32 bits.
     bytes.extend_from_slice(&(body.len() as u32).to_le_bytes());
     bytes.extend_from_slice(&cluster.0.to_le_bytes());
     let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes), body);

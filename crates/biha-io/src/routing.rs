@@ -29,8 +29,8 @@ pub struct RoutingReport {
     pub lag: Option<u64>,
     /// The port of `biha.http_listen`.
     pub http_port: Option<u16>,
-    /// The version of the member list; nodes of biha 0.3.0 do not tell it.
-    pub version: Option<Version>,
+    /// The version of the member list.
+    pub version: Version,
     /// All members, including the reporting node.
     pub members: Vec<Member>,
 }

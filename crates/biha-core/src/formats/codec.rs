@@ -1,4 +1,4 @@
-//! The codec of messages and numbered fields: bincode 2 with fixed-size little-endian integers and a size limit.
+//! The codec of stored values and of shared memory: bincode 2 with fixed-size little-endian integers and a size limit.
 
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -6,9 +6,8 @@ use crate::ClusterId;
 
 /// Largest body in bytes that is encoded or decoded.
 pub const MAX_BODY: usize = 64 * 1024;
-/// Newest version of the frames and of everything in them. A released message never changes: a change needs a new
-/// version.
-pub const PROTOCOL_VERSION: u16 = 4;
+/// Newest version of the frames.
+pub const PROTOCOL_VERSION: u16 = 5;
 
 fn codec() -> impl bincode::config::Config {
     bincode::config::standard().with_little_endian().with_fixed_int_encoding().with_limit::<MAX_BODY>()

@@ -90,7 +90,7 @@ impl Node {
         DoubtRemedy::choose(&nodes, self.leader())
     }
 
-    /// Whether this member is not trusted. Releases before 0.6.0 know no more than this of a standing.
+    /// Whether this member is not trusted.
     pub(super) fn is_unverified(&self, id: NodeId) -> bool {
         self.standing(id) != Standing::Trusted
     }

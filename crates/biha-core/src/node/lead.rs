@@ -11,75 +11,19 @@ use crate::step::{Order, Output};
 use crate::wal::history::HistoryEntry;
 use crate::{Millis, MissingWal, NodeId, Position, Term, Timeline};
 
-use super::commit::admission::{Admission, FormerCount, Purpose};
-use super::commit::barrier::{FlushBarrier, InheritedWal};
+use super::commit::admission::{FormerCount, Purpose};
 use super::election::candidacy::{Candidacy, Cause};
-use super::handover::OngoingHandover;
 use super::handover::backlog::Backlog;
-use super::handover::watchdog::LeaderWatch;
-use super::membership::config_change::ConfigChange;
-use super::requests::origin::Origin;
 use super::sites::voting_site;
-use super::{Node, Role, prune_timelines};
+use super::{Leader, Node, Role, prune_timelines};
+use crate::node::barrier::{FlushBarrier, InheritedWal};
+use crate::node::origin::Origin;
 
 /// So many heartbeat rounds are remembered. An acknowledgement of an older one is ignored.
 const MAX_ROUNDS: usize = 64;
 
-/// The state of a node that leads its term.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Leader {
-    pub term: Term,
-    /// The number of the last heartbeat round.
-    seq: u64,
-    next_heartbeat: Millis,
-    /// The last heartbeat rounds that were sent.
-    rounds: VecDeque<HeartbeatRound>,
-    pub acks: BTreeMap<NodeId, Ack>,
-    /// Until then this leader asks the others for promises. A quorum's answers extend it.
-    asks_until: Millis,
-    /// When each standby last worked (`commit/standbys.rs`).
-    pub streamed: BTreeMap<NodeId, Millis>,
-    /// Since when every standby is expected to stream.
-    pub standbys_expected_since: Millis,
-    /// The history of the timeline that this leader has opened; empty until it is promoted.
-    pub history: Vec<HistoryEntry>,
-    /// The end of the lease as last written to the commit gate; 0 if the gate is shut.
-    gate_open_until: Millis,
-    /// The leader has been LEADER_RW in this term.
-    was_writable: bool,
-    /// When the gate was shut; `None` while it is open.
-    gate_shut_since: Option<Millis>,
-    /// The walsenders have been ended since the gate was shut.
-    walsenders_ended: bool,
-    pub handover: Handover,
-    pub ongoing_handover: Option<OngoingHandover>,
-    /// After a hand-over was cancelled, the leader starts no automatic hand-over before this moment.
-    pub no_handover_before: Millis,
-    /// The disk has been healthy at some time in this term.
-    pub disk_was_healthy: bool,
-    pub watch: LeaderWatch,
-    pub change: Option<ConfigChange>,
-    pub admission: Option<Admission>,
-    pub former_count: Option<FormerCount>,
-    /// What the other sites must have before they are not behind any more.
-    pub sites_barrier: FlushBarrier,
-    /// The user whose command ended a configuration that allowed two leaders, and until when that user waits
-    /// for every member to know it.
-    pub single_leader_waiter: Option<(Origin, Millis)>,
-    pub inherited_wal: InheritedWal,
-    pub votes: voting_site::Progress,
-    /// The WAL without which this leader was elected.
-    pub discarded_wal: Option<MissingWal>,
-    /// Where the former leader has sealed its WAL, if it has.
-    pub predecessors_seal: Option<Position>,
-    cause: Cause,
-    leader_lost_at: Millis,
-    step_started: Millis,
-    steps: Vec<Step>,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct HeartbeatRound {
+pub(super) struct HeartbeatRound {
     seq: u64,
     sent: Millis,
     promise: Millis,

@@ -17,6 +17,7 @@
 //! **Architecture invariant:** no clock, no randomness, no input or output here. Time comes in with each
 //! step, randomness as the seed of a generator.
 
+mod barrier;
 mod commit;
 mod doubts;
 mod drive;
@@ -28,6 +29,7 @@ mod known_terms;
 mod lead;
 mod membership;
 mod orders;
+mod origin;
 mod peers;
 mod readers;
 mod repair;
@@ -42,31 +44,40 @@ mod verification;
 mod view;
 mod wal_loss;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::command::{Command, CommandError};
 use crate::config::{ClusterConfig, Mode};
 use crate::event::{Event, EventKind, Step};
 use crate::hardstate::{HardState, NodeError, NodeErrorKind, RepairFailure, Repaired};
-use crate::message::{Envelope, Goodbye, Heartbeat, Message};
+use crate::message::{Envelope, Goodbye, Handover, Heartbeat, Message};
 use crate::step::{Input, Output, ServerStatus};
-use crate::{Incarnation, Millis, NodeId, Position, Term, Timeline};
+use crate::wal::history::HistoryEntry;
+use crate::{Incarnation, Millis, MissingWal, NodeId, Position, Term, Timeline};
 
+use barrier::{FlushBarrier, InheritedWal};
+use commit::admission::{Admission, FormerCount};
 pub use commit::rule::{CommitRule, LossRule};
 pub use commit::sync::SyncRule;
 use election::by_operator::ElectionOrder;
-use election::candidacy::Candidacy;
+use election::candidacy::{Candidacy, Cause};
 use election::elect::Candidate;
 use election::planned_stop::ObservedLeader;
+use handover::OngoingHandover;
+use handover::readiness::AwaitedTarget;
+use handover::watchdog::LeaderWatch;
 use jitter::Jitter;
 use known_terms::KnownTerms;
-use lead::Leader;
+use lead::{Ack, HeartbeatRound};
 use membership::addresses::Addresses;
+use membership::config_change::ConfigChange;
 use membership::own_settings::OwnSettings;
 use orders::Orders;
+use origin::Origin;
 use peers::Peer;
-use requests::origin::Origin;
+use requests::forward::Forwarded;
 pub use sites::sync_sites::SiteRule;
+use sites::voting_site;
 pub use view::{MemberView, View};
 
 /// This node's own settings, which need not be the same on all nodes.
@@ -117,7 +128,7 @@ pub struct Node {
     orders: Orders,
     restarting: bool,
     stopping: bool,
-    pending_requests: Vec<requests::forward::PendingRequest>,
+    pending_requests: Vec<PendingRequest>,
     /// An operator has ordered that this node shall lead, while nobody led.
     election_order: Option<ElectionOrder>,
     own_settings: OwnSettings,
@@ -143,6 +154,75 @@ enum Role {
     Follower(Follower),
     Candidate(Box<Candidate>),
     Leader(Box<Leader>),
+}
+
+/// The state of a node that leads its term.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Leader {
+    term: Term,
+    /// The number of the last heartbeat round.
+    seq: u64,
+    next_heartbeat: Millis,
+    /// The last heartbeat rounds that were sent.
+    rounds: VecDeque<HeartbeatRound>,
+    acks: BTreeMap<NodeId, Ack>,
+    /// Until then this leader asks the others for promises. A quorum's answers extend it.
+    asks_until: Millis,
+    /// When each standby last worked (`commit/standbys.rs`).
+    streamed: BTreeMap<NodeId, Millis>,
+    /// Since when every standby is expected to stream.
+    standbys_expected_since: Millis,
+    /// The history of the timeline that this leader has opened; empty until it is promoted.
+    history: Vec<HistoryEntry>,
+    /// The end of the lease as last written to the commit gate; 0 if the gate is shut.
+    gate_open_until: Millis,
+    /// The leader has been LEADER_RW in this term.
+    was_writable: bool,
+    /// When the gate was shut; `None` while it is open.
+    gate_shut_since: Option<Millis>,
+    /// The walsenders have been ended since the gate was shut.
+    walsenders_ended: bool,
+    handover: Handover,
+    ongoing_handover: Option<OngoingHandover>,
+    /// After a hand-over was cancelled, the leader starts no automatic hand-over before this moment.
+    no_handover_before: Millis,
+    /// The disk has been healthy at some time in this term.
+    disk_was_healthy: bool,
+    watch: LeaderWatch,
+    change: Option<ConfigChange>,
+    admission: Option<Admission>,
+    former_count: Option<FormerCount>,
+    /// What the other sites must have before they are not behind any more.
+    sites_barrier: FlushBarrier,
+    /// The user whose command ended a configuration that allowed two leaders, and until when that user waits
+    /// for every member to know it.
+    single_leader_waiter: Option<(Origin, Millis)>,
+    inherited_wal: InheritedWal,
+    votes: voting_site::Progress,
+    /// The WAL without which this leader was elected.
+    discarded_wal: Option<MissingWal>,
+    /// Where the former leader has sealed its WAL, if it has.
+    predecessors_seal: Option<Position>,
+    cause: Cause,
+    leader_lost_at: Millis,
+    step_started: Millis,
+    steps: Vec<Step>,
+}
+
+/// A command that is not answered yet.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct PendingRequest {
+    /// When there is something to do for it.
+    deadline: Millis,
+    what: Pending,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Pending {
+    /// It was forwarded, and its user waits for the outcome.
+    Forwarded(Forwarded),
+    /// This node leads, and a switchover waits for its target.
+    Target(AwaitedTarget),
 }
 
 /// The state of a node that follows a leader, or waits for one.
@@ -370,9 +450,7 @@ impl Node {
             Message::OwnSettingReply(result) => self.on_forward_reply(Origin::OwnSetting(to), result),
             Message::Address(its) => self.on_announced_address(from, incarnation, its),
             Message::AddressReply(_) => self.on_address_confirmed(),
-            Message::ReplayQuery => {
-                self.send(from, Message::ReplayReply(Some(self.server.min_recovery_point)))
-            }
+            Message::ReplayQuery => self.send(from, Message::ReplayReply(self.server.min_recovery_point)),
             Message::ReplayReply(replayed) => self.on_replay_reply(from, replayed),
             Message::Event(record) => self.outputs.push(Output::PeerEvent(record)),
             Message::Refused(known) => self.on_memory_refused(from, known),

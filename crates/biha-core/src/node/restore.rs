@@ -11,14 +11,10 @@ use crate::command::CommandError;
 use crate::event::EventKind;
 use crate::message::{NodeState, PeerView};
 use crate::step::Order;
-use crate::{
-    ClusterConfig, InPlaceRestore, Millis, MissingCause, MissingWal, Mode, NodeId, Position, Revision,
-};
+use crate::{ClusterConfig, InPlaceRestore, Millis, MissingCause, MissingWal, Mode, NodeId, Position};
 
 use super::{Node, Role, invalid};
 
-/// A member of an earlier revision would stand for election with the discarded history.
-const FIRST_REVISION: Revision = 6;
 /// So many ms after the election, a silent member may be lost, and not in the middle of its repair. It is then passed over, unless that
 /// would stop the writes. While the leader accepts no writes, it is passed over at once.
 const LONGEST_TURN: Millis = 60_000;
@@ -36,13 +32,6 @@ impl Node {
             return Err(invalid(
                 "service mode would keep the followers from being rewound",
                 "Turn service mode off.",
-            ));
-        }
-        let is_older = |id: &&NodeId| **id != self.hard.node && self.revision_of(**id) < FIRST_REVISION;
-        if let Some(id) = self.config.members.keys().find(is_older) {
-            return Err(invalid(
-                format!("node {id} is not known to run biha 0.7.0 or later, which a restore in place needs"),
-                "Update biha on that node, and start it.",
             ));
         }
         let mut config = self.config.clone();

@@ -10,10 +10,7 @@ pub(super) struct AnnouncedRevisions(BTreeMap<NodeId, (Incarnation, Revision)>);
 
 impl AnnouncedRevisions {
     pub fn note(&mut self, node: NodeId, incarnation: Incarnation, revision: Revision) {
-        let newest = match self.0.get(&node) {
-            Some((announcer, known)) if *announcer == incarnation => revision.max(*known),
-            _ => revision,
-        };
+        let newest = revision.max(self.of(node, Some(incarnation)));
         self.0.insert(node, (incarnation, newest));
     }
 
@@ -21,7 +18,7 @@ impl AnnouncedRevisions {
     pub fn of(&self, node: NodeId, incarnation: Option<Incarnation>) -> Revision {
         match self.0.get(&node) {
             Some((announcer, revision)) if Some(*announcer) == incarnation => *revision,
-            _ => wire::UNANNOUNCED,
+            _ => wire::OLDEST_REVISION,
         }
     }
 }

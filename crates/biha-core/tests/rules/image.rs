@@ -26,9 +26,16 @@ fn with_crc(mut bytes: Vec<u8>) -> Vec<u8> {
 #[test]
 fn golden_images_are_read() {
     crate::support::golden("state-v1", &state_image());
-    crate::support::golden("conf-v1", &config_image());
     assert_eq!(decode_state(&crate::support::read_golden("state-v1")), Ok(Numbers::counting().state()));
     assert_eq!(decode_config(&crate::support::read_golden("conf-v1")), Ok(Numbers::counting().config()));
+    assert_eq!(
+        decode_config(&crate::support::read_golden("conf-v2")),
+        Ok(Numbers::counting().config_in_service_mode())
+    );
+    assert_eq!(
+        decode_config(&crate::support::read_golden("conf-v3")),
+        Ok(Numbers::counting().config_with_sites())
+    );
 }
 
 /// The released versions have one kind of error for both, and compare its text.
@@ -84,35 +91,8 @@ fn wal_marks_are_valid_only_for_the_incarnation_that_wrote_them() {
     assert_eq!(image::decode_marks(&state, &bytes), Ok(None));
 }
 
-/// With service mode off, biha 0.1.0 can read the file.
 #[test]
-fn service_mode_alone_needs_version_2() {
-    let config = Numbers::counting().config_in_service_mode();
-    let image = encode_config(&config).unwrap();
-    crate::support::golden("conf-v2", &image);
-    assert_eq!(decode_config(&crate::support::read_golden("conf-v2")), Ok(config));
-    assert_eq!((image[8], config_image()[8]), (2, 1));
-}
-
-/// Without sites, released versions can read the file.
-#[test]
-fn sites_alone_need_version_3() {
-    let mut config = Numbers::counting().config_with_sites();
-    let image = encode_config(&config).unwrap();
-    crate::support::golden("conf-v3", &image);
-    assert_eq!(decode_config(&crate::support::read_golden("conf-v3")), Ok(config.clone()));
-    config.members.values_mut().for_each(|member| member.site.clear());
-    let with_voting_site = encode_config(&config).unwrap();
-    config.settings.voting_site.clear();
-    config.given_up.clear();
-    (config.settings.sync_sites, config.settings.sync_sites_now) = (0, 0);
-    config.settings.sync_sites_behind = false;
-    assert_eq!([image[8], with_voting_site[8], encode_config(&config).unwrap()[8]], [3, 3, 2]);
-}
-
-/// Only a numbered field needs version 4, and a field of a later release is kept.
-#[test]
-fn numbered_fields_alone_need_version_4() {
+fn a_field_of_a_later_release_is_kept() {
     let config = Numbers::counting().config_with_numbered_fields();
     let image = encode_config(&config).unwrap();
     crate::support::golden("conf-v4", &image);

@@ -4,6 +4,7 @@
 mod doubt_remedies;
 mod doubts;
 mod image;
+mod old_frames;
 mod properties;
 #[path = "../sim/mod.rs"]
 mod sim;

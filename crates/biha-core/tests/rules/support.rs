@@ -238,6 +238,14 @@ impl Numbers {
         }
     }
 
+    /// The messages by the version of the frames that brought them.
+    pub const MESSAGES: [fn(&mut Numbers) -> Vec<Message>; 4] = [
+        Numbers::messages,
+        Numbers::messages_of_version_2,
+        Numbers::messages_of_version_3,
+        Numbers::messages_of_version_4,
+    ];
+
     /// One message of each kind.
     pub fn messages(&mut self) -> Vec<Message> {
         vec![

@@ -1,4 +1,4 @@
-//! The format of frames: version 1 never changes, and no received bytes can do harm.
+//! The format of frames: a released version never changes, and no received bytes can do harm.
 
 use crate::support::Numbers;
 use biha_core::wire::{self, HEADER_SIZE, Header, MAX_BODY, PROTOCOL_VERSION, Welcome, WireError};
@@ -8,12 +8,7 @@ use proptest::prelude::*;
 
 fn frames(numbers: &mut Numbers) -> Vec<(Envelope, Vec<u8>)> {
     let mut frames = Vec::new();
-    for messages in [
-        Numbers::messages,
-        Numbers::messages_of_version_2,
-        Numbers::messages_of_version_3,
-        Numbers::messages_of_version_4,
-    ] {
+    for messages in Numbers::MESSAGES {
         for message in messages(numbers) {
             let envelope = numbers.envelope(message);
             let bytes = wire::encode(&envelope).unwrap();
@@ -29,173 +24,40 @@ fn with_crc(mut frame: Vec<u8>) -> Vec<u8> {
     frame
 }
 
+/// The names of fields and variants are part of the format.
 #[test]
-fn every_kind_has_its_golden_frame() {
-    for (envelope, bytes) in frames(&mut Numbers::counting()) {
-        let name = format!("wire-v{}-{}", bytes[4], crate::support::kind(&envelope.message));
-        crate::support::golden(&name, &bytes);
-        let old = crate::support::read_golden(&name);
-        assert_eq!(wire::decode(&old), Ok(Some((envelope, old.len()))), "{name}");
-    }
-}
-
-/// A node of biha 0.1.0 reads version 1 only.
-#[test]
-fn service_mode_alone_needs_version_2() {
-    let version = |message| wire::encode(&Numbers::counting().envelope(message)).unwrap()[4];
-    let mut numbers = Numbers::counting();
-    assert!(numbers.messages().into_iter().all(|message| version(message) == 1));
-    assert!(numbers.messages_of_version_2().into_iter().all(|message| version(message) == 2));
-    let command = Command::Set(vec![Setting::Minnodes(None)]);
-    assert_eq!(version(Message::Forward { request: 1, command }), 1);
-}
-
-/// Released nodes would end the connection if they got a frame of a later version.
-#[test]
-fn a_node_gets_only_what_it_has_announced() {
-    let mut numbers = Numbers::counting();
-    for message in numbers.messages_of_version_3() {
-        assert!(!wire::can_read(wire::UNANNOUNCED, &message) && wire::can_read(3, &message));
-    }
-    let released = [numbers.messages(), numbers.messages_of_version_2()].concat();
-    assert!(released.iter().all(|message| wire::can_read(wire::UNANNOUNCED, message)));
-    for message in numbers.messages_of_version_4() {
-        let is_optional = !matches!(message, Message::Config(_) | Message::Forward { .. });
-        assert_eq!(wire::can_read(3, &message), is_optional, "{message:?}");
-        if is_optional {
-            assert_eq!(
-                wire::encode_for(&numbers.envelope(message), 3).unwrap()[4],
-                1,
-                "every release reads it"
-            );
-        }
-    }
+fn the_messages_have_their_golden_frames() {
+    let all: Vec<u8> = frames(&mut Numbers::counting()).into_iter().flat_map(|(_, bytes)| bytes).collect();
+    crate::support::golden("wire-v5", &all);
 }
 
 #[test]
-fn a_health_report_goes_only_to_nodes_that_read_it() {
-    let envelope = Numbers::counting().envelope(Message::Health(b"{}".to_vec()));
-    assert!(!wire::can_read(4, &envelope.message) && wire::can_read(wire::REVISION, &envelope.message));
-    let bytes = wire::encode(&envelope).unwrap();
+fn a_field_of_a_later_release_is_ignored() {
+    let envelope = Numbers::counting().envelope(Message::ReplayQuery);
+    let mut bytes = wire::encode(&envelope).unwrap();
+    // The head of the envelope's map has the number of its entries. The new entry is "new": [1, "x"].
+    bytes[HEADER_SIZE] += 1;
+    bytes.extend(b"\x63new\x82\x01\x61x");
+    let length = (bytes.len() - HEADER_SIZE) as u32;
+    bytes[6..10].copy_from_slice(&length.to_le_bytes());
+    let bytes = with_crc(bytes);
     assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
 }
 
 #[test]
-fn only_the_first_page_of_the_slots_goes_to_an_earlier_release() {
-    let mut all = Vec::new();
-    for (index, first_reader) in [(0, 3), (1, 6)] {
-        let page = Some(biha_core::Page { serial: 7, index, count: 2 });
-        let message = Message::LeaderWal(biha_core::LeaderWal { page, ..Default::default() });
-        assert_eq!((1..=wire::REVISION).find(|reader| wire::can_read(*reader, &message)), Some(first_reader));
-        let envelope = Numbers::counting().envelope(message);
-        let bytes = wire::encode(&envelope).unwrap();
-        assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
-        all.extend(bytes);
+fn a_greeting_proves_a_supported_revision() {
+    let mut numbers = Numbers::counting();
+    let hello = numbers.messages().remove(0);
+    let hello = numbers.envelope(hello);
+    for reader in [wire::OLDEST_REVISION, wire::REVISION] {
+        let greeting = wire::encode_greeting(&hello, reader).unwrap();
+        assert_eq!(greeting[4], if reader == wire::REVISION { 5 } else { 4 });
+        assert_eq!(wire::announced_revision(&greeting), Some(wire::REVISION));
     }
-    crate::support::golden("wire-v4-slot-pages", &all);
-}
-
-#[test]
-fn only_a_drain_other_than_the_default_needs_version_4() {
-    let forward = |drain| Message::Forward { request: 1, command: Command::set_leader(NodeId(2), drain) };
-    assert!(wire::can_read(wire::UNANNOUNCED, &forward(Drain::DEFAULT)));
-    let mut all = Vec::new();
-    for drain in [Drain::NONE, Drain { timeout: 2000, on_timeout: OnDrainTimeout::Cancel, budget: 9000 }] {
-        let envelope = Numbers::counting().envelope(forward(drain));
-        assert!(!wire::can_read(3, &envelope.message));
-        let bytes = wire::encode(&envelope).unwrap();
-        assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
-        all.extend(bytes);
-    }
-    crate::support::golden("wire-v4-drain", &all);
-}
-
-#[test]
-fn an_older_leader_gets_a_switchover_without_its_budget() {
-    let forward = |command| Numbers::counting().envelope(Message::Forward { request: 1, command });
-    let released = wire::encode(&forward(Command::SetLeader(NodeId(2))));
-    for budget in [1, 2000, u32::MAX] {
-        for drain in [Drain::default_within(budget), Drain { budget, ..Drain::DEFAULT }] {
-            let envelope = forward(Command::set_leader(NodeId(2), drain));
-            assert!(wire::can_read(wire::UNANNOUNCED, &envelope.message));
-            assert_eq!(wire::encode_for(&envelope, 3), released);
-            let bytes = wire::encode(&envelope).unwrap();
-            assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
-        }
-    }
-}
-
-#[test]
-fn max_loss_needs_version_4() {
-    let set = |bound, when| Message::Forward {
-        request: 1,
-        command: Command::Set(vec![Setting::MaxLoss(bound, when)]),
-    };
-    let mut config = Numbers::counting().config();
-    config.settings.max_loss = Some(MaxLoss::Time(500));
-    let mut all = Vec::new();
-    for message in [
-        Message::Config(Box::new(config)),
-        set(Some(MaxLoss::Bytes(1 << 20)), WhenUnavailable::Wait),
-        set(Some(MaxLoss::Time(500)), WhenUnavailable::Continue),
-        set(None, WhenUnavailable::Wait),
-    ] {
-        let envelope = Numbers::counting().envelope(message);
-        assert!(!wire::can_read(3, &envelope.message));
-        let bytes = wire::encode(&envelope).unwrap();
-        assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
-        all.extend(bytes);
-    }
-    crate::support::golden("wire-v4-max_loss", &all);
-}
-
-#[test]
-fn edits_of_the_schedule_need_version_4() {
-    let step = Some(JobStep { node: NodeId(1), server_start: 2, successor: Some(NodeId(3)) });
-    let progress = Some(JobProgress { since: 4, remaining: vec![NodeId(1)], step });
-    let based_on = ConfigVersion::default();
-    let mut all = Vec::new();
-    for edit in [
-        ScheduleEdit::Add(5, Task::Restart { if_pending: true, node: Some(NodeId(6)) }),
-        ScheduleEdit::Add(7, Task::Switchover { to: None }),
-        ScheduleEdit::Cancel(Operation::Switchover),
-        ScheduleEdit::Advance { operation: Operation::Restart, based_on, progress },
-    ] {
-        let command = Command::Schedule(Box::new(edit), Some("why".to_owned()));
-        let envelope = Numbers::counting().envelope(Message::Forward { request: 1, command });
-        assert!(!wire::can_read(3, &envelope.message));
-        let bytes = wire::encode(&envelope).unwrap();
-        assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
-        all.extend(bytes);
-    }
-    crate::support::golden("wire-v4-schedule", &all);
-}
-
-/// Release 0.3.0 sends and expects these messages as forwarded commands and replies.
-#[test]
-fn later_messages_have_the_bytes_of_reserved_requests() {
-    let (from, to) = (NodeId(2), NodeId(3));
-    let envelope = |message| Envelope { from, to, ..Numbers::counting().envelope(message) };
-    let ask = |request, command| Message::Forward { request, command };
-    let reply = |request, result| Message::ForwardReply { request, result };
-    let own = Member::new("db2".to_owned(), 5432, 5433, Mode::Regular);
-    let (vote, site) = (MemberSetting::CanVote(false), MemberSetting::Site("north".to_owned()));
-    let busy = Err(CommandError::Busy);
-    let position = Err(CommandError::Failed("1/2A".to_owned()));
-    for (message, released) in [
-        (Message::Address(own.clone()), ask(u64::MAX, Command::AddNode(from, own.clone()))),
-        (Message::AddressReply(busy.clone()), reply(u64::MAX, busy)),
-        (Message::OwnSetting(vote.clone()), ask(u64::MAX - 1, Command::SetMember(from, vote))),
-        (Message::OwnSetting(site.clone()), ask(u64::MAX - 1, Command::SetMember(from, site))),
-        (Message::OwnSettingReply(Ok(())), reply(u64::MAX - 1, Ok(()))),
-        (Message::EvictionAck(own.clone()), ask(u64::MAX - 3, Command::AddNode(from, own))),
-        (Message::ReplayQuery, ask((1 << 63) + 3, Command::SetLeader(to))),
-        (Message::ReplayReply(Some(Lsn(0x1_0000_002A))), reply((1 << 63) + 2, position)),
-        (Message::ReplayReply(None), reply((1 << 63) + 2, Err(CommandError::NoLeader))),
-    ] {
-        let (sent, bytes) = (envelope(message), wire::encode(&envelope(released)).unwrap());
-        assert_eq!(wire::encode(&sent).as_ref(), Ok(&bytes), "{sent:?}");
-        assert_eq!(wire::decode(&bytes), Ok(Some((sent, bytes.len()))));
+    let old = |message| wire::encode_for(&Envelope { message, ..hello }, wire::OLDEST_REVISION).unwrap();
+    for (revision, proven) in [(3, None), (5, None), (6, Some(6))] {
+        let frames = [hello.message.clone(), Message::Reads(3), Message::Reads(revision)].map(old).concat();
+        assert_eq!(wire::announced_revision(&frames), proven);
     }
 }
 
@@ -205,17 +67,6 @@ fn the_epoch_is_the_upper_half_of_the_counter() {
     let released = wire::pack(&(Term(7), 0x2_0000_0005_u64, NodeId(3))).unwrap();
     assert_eq!(wire::unpack(&released), Ok(version));
     assert_eq!(wire::pack(&version), Ok(released));
-}
-
-#[test]
-fn a_seal_has_its_golden_frame() {
-    let mut numbers = Numbers::counting();
-    let sealed_at = Some(Position { timeline: 7, lsn: Lsn(0x300_0028) });
-    let heartbeat = Heartbeat { sealed_at, ..numbers.heartbeat() };
-    let envelope = numbers.envelope(Message::Heartbeat(Box::new(heartbeat)));
-    let bytes = wire::encode(&envelope).unwrap();
-    assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
-    crate::support::golden("wire-v4-seal", &bytes);
 }
 
 #[test]
@@ -303,8 +154,11 @@ fn a_lying_length_inside_the_body_allocates_nothing() {
     // The text at the end claims to be 2^60 bytes long.
     let reply = Message::ForwardReply { request: 1, result: Err(CommandError::Failed(String::new())) };
     let mut bytes = wire::encode(&Numbers::counting().envelope(reply)).unwrap();
-    let end = bytes.len();
-    bytes[end - 8..].copy_from_slice(&(1u64 << 60).to_le_bytes());
+    assert_eq!(bytes.pop(), Some(0x60), "the head of an empty text");
+    bytes.push(0x7b);
+    bytes.extend((1u64 << 60).to_be_bytes());
+    let length = (bytes.len() - HEADER_SIZE) as u32;
+    bytes[6..10].copy_from_slice(&length.to_le_bytes());
     assert!(matches!(wire::decode(&with_crc(bytes)), Err(WireError::Body(_))));
 }
 
@@ -330,71 +184,4 @@ proptest! {
             }
         }
     }
-}
-
-#[test]
-fn verification_and_replicated_wal_are_optional_fields() {
-    let mut numbers = Numbers::counting();
-    let replicated =
-        Some(ReplicatedWal { end: Position { timeline: 7, lsn: Lsn(0x300_0028) }, is_missing: true });
-    let heartbeat = Heartbeat { unverified: [NodeId(2)].into(), replicated, ..numbers.heartbeat() };
-    let mut all = Vec::new();
-    for message in [
-        Message::Heartbeat(Box::new(heartbeat)),
-        Message::HeartbeatAck(HeartbeatAck { is_unverified: true, ..numbers.ack() }),
-        Message::PreVote(VoteRequest { is_last_resort: true, ..numbers.request() }),
-        Message::PreVoteReply(VoteReply { is_unverified: true, replicated, ..numbers.reply() }),
-        Message::PreVoteReply(VoteReply { stands_instead: true, ..numbers.reply() }),
-    ] {
-        let envelope = numbers.envelope(message);
-        assert_eq!(wire::encode_for(&envelope, 3).unwrap()[4], 1, "every release reads it");
-        let bytes = wire::encode(&envelope).unwrap();
-        assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
-        all.extend(bytes);
-    }
-    crate::support::golden("wire-v4-integrity", &all);
-}
-
-#[test]
-fn a_repair_event_is_not_sent_to_releases_that_lack_its_kind() {
-    let event = Event {
-        kind: EventKind::Repair,
-        term: Term(2),
-        leader: None,
-        position: None,
-        cause: String::new(),
-        steps: Vec::new(),
-    };
-    let record = EventRecord { node: NodeId(1), incarnation: Incarnation(1), seq: 1, at: 0, event };
-    let envelope = Numbers::counting().envelope(Message::Event(Box::new(record)));
-    assert!(!wire::can_read(wire::UNANNOUNCED, &envelope.message));
-    let bytes = wire::encode_for(&envelope, 3).unwrap();
-    assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
-}
-
-#[test]
-fn the_replay_lag_travels_in_numbered_fields() {
-    let mut numbers = Numbers::counting();
-    let report = ReplayReport { backlog: 1 << 30, rate: WalRate::new(1 << 20), is_held: true };
-    let settings = Settings { max_replay_lag: Some(2000), ..Settings::default() };
-    let mut all = Vec::new();
-    for (message, first_reader) in [
-        (
-            Message::Heartbeat(Box::new(Heartbeat {
-                replay: ReplayOutlook([(NodeId(2), report)].into()),
-                ..numbers.heartbeat()
-            })),
-            1,
-        ),
-        (Message::HeartbeatAck(HeartbeatAck { replay: Some(report), ..numbers.ack() }), 1),
-        (Message::Config(Box::new(ClusterConfig { settings, ..ClusterConfig::default() })), 4),
-        (Message::Forward { request: 1, command: Command::Set(vec![Setting::MaxReplayLag(None)]) }, 5),
-    ] {
-        assert_eq!((1..=wire::REVISION).find(|reader| wire::can_read(*reader, &message)), Some(first_reader));
-        let envelope = numbers.envelope(message);
-        let bytes = wire::encode(&envelope).unwrap();
-        assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
-        all.extend(bytes);
-    }
-    crate::support::golden("wire-v4-replay-lag", &all);
 }

@@ -299,7 +299,7 @@ impl Scene {
             }),
             "goodbye" => Message::Goodbye(goodbye(&args.word()?)?),
             // The answer of a switchover's target to the leader's question how far it has replayed.
-            "replayed" => Message::ReplayReply(Some(Lsn(args.number()?))),
+            "replayed" => Message::ReplayReply(Lsn(args.number()?)),
             "new_config" => {
                 let mut config = self.node.config().clone();
                 config.version = version;

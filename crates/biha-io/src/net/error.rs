@@ -51,6 +51,11 @@ pub enum LinkError {
     /// The other side claims to be a member, but has connected from another host and does not answer at the member's address.
     #[error("it claims to be node {0}, but is not at the address of that node")]
     Misplaced(NodeId),
+    /// The other side has not announced a supported revision.
+    #[error(
+        "node {0} runs a version of biha before 0.7.0, from which there is no rolling upgrade: install this version there too, and restart its server"
+    )]
+    TooOld(NodeId),
     /// A message was not allowed at this moment.
     #[error("unexpected frame")]
     Unexpected,

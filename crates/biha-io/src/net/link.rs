@@ -14,8 +14,8 @@ use super::{LinkError, TaggedIncarnation};
 
 /// The most bytes that are read from one socket in one poll.
 const MAX_READ: usize = 256 * 1024;
-/// The most bytes that are accepted before the sender is known: a TLS handshake and one frame.
-const MAX_UNAUTHENTICATED: usize = 128 * 1024;
+/// The most bytes that are accepted before the sender is known: a TLS handshake, and the frames that follow a hello at once.
+const MAX_UNAUTHENTICATED: usize = 256 * 1024;
 
 /// Who opened the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,6 +82,8 @@ pub(super) struct Link {
     pub(super) peer: Option<(NodeId, TaggedIncarnation)>,
     /// The hello of this incoming connection is not accepted yet.
     pub(super) claim: Option<Claim>,
+    /// This node has said hello on the connection, but has not announced a supported revision.
+    pub(super) unannounced: Option<NodeId>,
     /// The hello has been sent on this outgoing connection.
     pub(super) hello_sent: bool,
     /// Why the connection has ended. Messages received before that are still handled.
@@ -104,6 +106,7 @@ impl Link {
             deadline: None,
             peer: None,
             claim: None,
+            unannounced: None,
             hello_sent: false,
             ended: None,
         }

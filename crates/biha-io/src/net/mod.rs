@@ -8,6 +8,7 @@
 //!   the connection [`NetEvent::Connected`].
 //! - The first frame on a connection must be a hello, which names the sender. With TLS the certificate must be that
 //!   node's ([`certificate_name`]), and every later frame must name the same node and incarnation.
+//! - The hello waits for the announcement of a supported revision ([`biha_core::wire::announced_revision`]).
 //! - A newer incoming connection of a node replaces its older one, after that has been read to its end.
 //! - An incarnation that is older than one seen before is refused. When a newer one appears, the connections of the
 //!   older one end.

@@ -179,7 +179,7 @@ impl Network {
 
     /// The newest formats that this node has announced.
     pub fn revision_of(&self, id: NodeId) -> Revision {
-        self.peers.get(&id).map_or(wire::UNANNOUNCED, Peer::revision)
+        self.peers.get(&id).map_or(wire::OLDEST_REVISION, Peer::revision)
     }
 
     /// A function with which another thread makes the file descriptor readable.
@@ -190,22 +190,17 @@ impl Network {
     }
 
     /// Sends a message, or keeps it for the next polls if the socket takes nothing now. Returns `Ok(false)`
-    /// if the message is lost because there is no connection, its hello has not been sent yet, or the peer has
-    /// an older version of biha and cannot read it. Fails if the message is too large.
+    /// if the message is lost because there is no connection or its hello has not been sent yet. Fails if the message is too large.
     pub fn send(&mut self, to: NodeId, envelope: &Envelope) -> Result<bool, WireError> {
         let Some(peer) = self.peers.get_mut(&to) else { return Ok(false) };
         let Outgoing::Active(token, _) = peer.out else { return Ok(false) };
         let Some(link) = self.links.get_mut(&token) else { return Ok(false) };
-        let may_be_first = link.hello_sent || matches!(envelope.message, Message::Hello(_));
-        let reader = match envelope.message {
-            // A passive node announces nothing, but must learn of its removal. No member works without reading the configuration.
-            Message::Config(_) if peer.revision() == wire::UNANNOUNCED => wire::REVISION,
-            _ => peer.revision(),
+        let frames = match envelope.message {
+            _ if link.hello_sent => wire::encode_for(envelope, peer.revision())?,
+            Message::Hello(_) => wire::encode_greeting(envelope, peer.revision())?,
+            _ => return Ok(false),
         };
-        if !may_be_first || !wire::can_read(reader, &envelope.message) {
-            return Ok(false);
-        }
-        peer.queue.push(&envelope.message, wire::encode_for(envelope, reader)?);
+        peer.queue.push(&envelope.message, frames);
         link.hello_sent = true;
         self.drain_queue(token);
         Ok(true)
@@ -343,8 +338,9 @@ impl Network {
             }
         };
         // A member that is refused is worth a line in the log, unlike a stranger.
-        let claimed = link.claim.map(|claim| claim.node);
+        let claimed = link.claim.map(|claim| claim.node).or(link.unannounced);
         let why = match (claimed, why) {
+            (Some(node), LinkError::Timeout) if link.unannounced.is_some() => LinkError::TooOld(node),
             (Some(node), LinkError::Timeout) => LinkError::Misplaced(node),
             (_, why) => why,
         };

@@ -126,7 +126,7 @@ impl Peer {
     /// The newest formats that the peer reads. It would end the connection if it got a later one.
     pub(super) fn revision(&self) -> Revision {
         let current = self.announced.filter(|(incarnation, _)| *incarnation == self.incarnation);
-        current.map_or(wire::UNANNOUNCED, |(_, revision)| revision)
+        current.map_or(wire::OLDEST_REVISION, |(_, revision)| revision)
     }
 
     /// Records an announcement of the peer's current incarnation.

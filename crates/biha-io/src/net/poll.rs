@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use biha_core::wire::{self, Header};
-use biha_core::{Disconnect, Envelope, Message, Millis, NodeId, PeerMemory, Term};
+use biha_core::{Disconnect, Envelope, Message, Millis, NodeId, PeerMemory, Revision, Term};
 use mio::net::TcpStream;
 use mio::{Interest, Token};
 
@@ -335,7 +335,7 @@ impl Network {
         if envelope.to != self.config.node {
             return Err(LinkError::NotForUs(envelope.to));
         }
-        let Some(link) = self.links.get(&token) else { return Err(LinkError::Unexpected) };
+        let Some(link) = self.links.get_mut(&token) else { return Err(LinkError::Unexpected) };
         let proven = match link.certificate() {
             None => true,
             Some(certificate) => {
@@ -345,6 +345,10 @@ impl Network {
         if !proven || id == self.config.node {
             return Err(LinkError::WrongNode(id));
         }
+        // An older node would ignore rules on which this one relies, so none of its messages is used.
+        let revision = wire::announced_revision(&link.input);
+        link.unannounced = revision.is_none().then_some(id);
+        let Some(revision) = revision else { return Ok(false) };
         self.peers.entry(id).or_insert_with(|| Peer::new(id, &self.config.limits));
         let incarnation = TaggedIncarnation::of(envelope);
         match self.admit(token, id, incarnation) {
@@ -352,13 +356,18 @@ impl Network {
             Admission::Pending => return Ok(false),
             Admission::Duplicate => {
                 // The copy stops only if the refusal contradicts its own state: another tag for its number does.
-                self.send_refusal(id, TaggedIncarnation { tag: !incarnation.tag, ..incarnation }, token);
+                self.send_refusal(
+                    id,
+                    TaggedIncarnation { tag: !incarnation.tag, ..incarnation },
+                    token,
+                    revision,
+                );
                 return Err(LinkError::Duplicate(id));
             }
         }
         if let Err(why) = self.check_incarnation(id, incarnation, token) {
             let known = self.peers.get(&id).map(|peer| peer.incarnation).unwrap_or_default();
-            self.send_refusal(id, known, token);
+            self.send_refusal(id, known, token, revision);
             return Err(why);
         }
         if let Some(older) = self.peers.get(&id).and_then(|peer| peer.incoming) {
@@ -381,6 +390,7 @@ impl Network {
         // If the node is no member, closing its older connection may have removed it.
         let peer = self.peers.entry(id).or_insert_with(|| Peer::new(id, &self.config.limits));
         peer.incarnation = incarnation;
+        peer.note_revision(revision);
         peer.incoming = Some(token);
         if peer.out == Outgoing::Idle {
             match elsewhere {
@@ -422,14 +432,14 @@ impl Network {
     }
 
     /// Tells a node why its incarnation was refused. It will be refused again, so it must know.
-    fn send_refusal(&mut self, id: NodeId, known: TaggedIncarnation, token: usize) {
+    fn send_refusal(&mut self, id: NodeId, known: TaggedIncarnation, token: usize, reader: Revision) {
         let Some(link) = self.links.get_mut(&token) else { return };
         let NetworkConfig { cluster, node: from, incarnation, tag, .. } = self.config;
         let known = PeerMemory { incarnation: known.number, tag: known.tag, ..PeerMemory::default() };
         let (to, message) = (id, Message::Refused(known));
         let (term, voted_for) = (Term(0), None);
         let envelope = Envelope { cluster, from, to, incarnation, tag, term, voted_for, message };
-        if let Ok(frame) = wire::encode(&envelope) {
+        if let Ok(frame) = wire::encode_for(&envelope, reader) {
             link.enqueue(&frame, self.now);
             link.flush(self.now);
         }

@@ -294,7 +294,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// A member that reports no password gets the one in `pgpass`, as in older releases.
+    /// A member that reports no password gets the one in `pgpass`.
     fn write_login_file(&self, input: &Input) -> io::Result<()> {
         let Some(own) = self.accepted(input) else { return Ok(()) };
         let mut reported = self.accepted_by(input);
@@ -399,7 +399,6 @@ impl Keeper {
             return Some(Refusal::Evicted(*id));
         }
         let of_peer = input.peers.iter().find_map(|(&id, peer)| match (peer.presence, &peer.report) {
-            (Presence::Unable, _) => Some(Refusal::OlderRelease(id)),
             (Presence::Online, None) => Some(Refusal::NoReport(id)),
             _ if !self.state.accepted_by.contains_key(&id) => Some(Refusal::NoReport(id)),
             (Presence::Repairing, _) if secret == Secret::Password => Some(Refusal::Repairing(id)),

@@ -324,11 +324,10 @@ fn a_crash_between_the_key_and_the_certificate_is_repaired() {
 }
 
 #[test]
-fn a_report_is_not_logged_and_not_sent_to_older_releases() {
+fn a_report_is_not_logged() {
     let report = Cluster::new().members[0].output.as_ref().unwrap().report.encode().unwrap();
     let message = Message::Secrets(report);
     assert_eq!(format!("{message:?}"), "Secrets(Confidential(..))");
-    assert!(!wire::can_read(3, &message));
     let (from, to, incarnation) = (NodeId(1), NodeId(2), Incarnation(1));
     let envelope =
         Envelope { cluster: CLUSTER, from, to, incarnation, tag: 0, term: Term(1), voted_for: None, message };

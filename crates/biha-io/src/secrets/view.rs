@@ -65,7 +65,7 @@ pub struct Peer {
 pub enum Presence {
     /// It is heard.
     Online,
-    /// It is heard, but runs an older release, or the control channel has no TLS.
+    /// The control channel has no TLS.
     Unable,
     /// It is not heard.
     Away,
@@ -149,9 +149,7 @@ pub enum Refusal {
     NotLeader,
     /// This rotation is in progress.
     Unfinished(Secret),
-    /// The member runs an older release.
-    OlderRelease(NodeId),
-    /// The member has not reported, so it may run an older release.
+    /// The member has not reported.
     NoReport(NodeId),
     /// See [`Presence::Repairing`].
     Repairing(NodeId),

@@ -27,6 +27,24 @@ fn a_certificate_tells_when_it_ends() {
 }
 
 #[test]
+fn a_node_before_0_7_0_is_refused_and_not_heard() {
+    let greeting = |revision| {
+        let old = |message| wire::encode_for(&envelope(2, 1, 1, message), wire::OLDEST_REVISION).unwrap();
+        [hello(), text(1), Message::Reads(3), Message::Reads(revision)].map(old).concat()
+    };
+    let mut cluster = lone(None);
+    let mut socket = raw(&mut cluster);
+    socket.write_all(&greeting(5)).unwrap();
+    cluster.wait("ended", |_| ended(&socket));
+    assert!(cluster.node(1).rejections()[0].contains("node 2 runs a version of biha before 0.7.0"));
+    assert_eq!(cluster.node(1).messages(2).count(), 0);
+
+    let mut socket = raw(&mut cluster);
+    socket.write_all(&greeting(6)).unwrap();
+    cluster.wait("its message", |nodes| nodes[&1].heard(2) == [&text(1)]);
+}
+
+#[test]
 fn whoever_breaks_the_rules_is_told_apart() {
     let mut other_cluster = envelope(2, 1, 1, hello());
     other_cluster.cluster = ClusterId(5);

@@ -128,18 +128,12 @@ fn the_end_of_a_peer_is_noticed_and_its_return_too() {
     }
 }
 
-/// A node of an older version would end the connection.
 #[test]
-fn only_who_reads_a_newer_message_gets_it() {
+fn members_learn_each_others_revision() {
     let mut cluster = Cluster::connected(2, None);
-    let news = Message::LeaderWal(LeaderWal::default());
-    assert!(!cluster.node(1).say(2, news.clone()), "node 2 has not said that it reads it");
-    assert!(cluster.node(2).say(1, Message::Reads(3)));
-    cluster.wait("node 2 gets it", |nodes| nodes[&1].heard(2) == [&Message::Reads(3)]);
-    assert!(cluster.node(1).say(2, news.clone()));
-    assert!(!cluster.node(2).say(1, news.clone()), "node 1 has not said so");
-    cluster.wait("node 2 gets it", |nodes| nodes[&2].heard(1) == [&news]);
-    assert!(cluster.nodes.values().all(|node| node.rejections().is_empty()));
+    for (id, other) in [(1, 2), (2, 1)] {
+        cluster.wait("the announcement", |nodes| nodes[&id].net.revision_of(NodeId(other)) == wire::REVISION);
+    }
 }
 
 /// A node is looked for at another address beside the connections that there are, which stay as they are.

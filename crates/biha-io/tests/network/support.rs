@@ -116,7 +116,7 @@ impl Peer {
 
     /// The messages of one node, without its hellos.
     pub fn heard(&self, from: u32) -> Vec<&Message> {
-        self.messages(from).filter(|m| !matches!(m, Message::Hello(_))).collect()
+        self.messages(from).filter(|m| !matches!(m, Message::Hello(_) | Message::Reads(_))).collect()
     }
 
     pub fn messages(&self, from: u32) -> impl Iterator<Item = &Message> {

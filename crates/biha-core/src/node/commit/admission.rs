@@ -3,10 +3,10 @@
 use crate::command::CommandError;
 use crate::config::ClusterConfig;
 use crate::node::invalid;
-use crate::node::requests::origin::Origin;
+use crate::node::origin::Origin;
 use crate::{Millis, NodeId};
 
-use super::barrier::FlushBarrier;
+use crate::node::barrier::FlushBarrier;
 
 /// A configuration that is safe only when enough of its standbys have everything. Commits wait for those standbys already,
 /// and then the change begins.

@@ -2,7 +2,6 @@
 
 pub(super) mod absent_voters;
 pub(super) mod admission;
-pub(super) mod barrier;
 mod default_level;
 pub(super) mod relax;
 pub(super) mod rule;

@@ -11,7 +11,7 @@ use crate::config::ClusterConfig;
 use crate::event::EventKind;
 
 use super::admission::{Admission, Purpose, too_few_standbys};
-use super::barrier::{FlushBarrier, InheritedWal};
+use crate::node::barrier::{FlushBarrier, InheritedWal};
 use crate::node::membership::config_checks::check_counts;
 use crate::node::{Node, Role};
 

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ClusterConfig, Lossless, Millis, NodeId, Position};
 
-use super::barrier::{FlushBarrier, InheritedWal};
-use crate::node::lead::Leader;
+use crate::node::Leader;
+use crate::node::barrier::{FlushBarrier, InheritedWal};
 use crate::node::{Node, Role};
 
 /// While standbys are waited for, their progress is polled every so many ms.

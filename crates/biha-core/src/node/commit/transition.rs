@@ -9,9 +9,9 @@ use crate::config::ClusterConfig;
 use crate::event::EventKind;
 
 use super::admission::{Admission, Purpose, too_few_standbys};
-use super::barrier::{FlushBarrier, InheritedWal};
+use crate::node::barrier::{FlushBarrier, InheritedWal};
 use crate::node::membership::config_change::CHANGE_TIMEOUT;
-use crate::node::requests::origin::Origin;
+use crate::node::origin::Origin;
 use crate::node::{Node, Role};
 
 impl Node {

@@ -10,7 +10,7 @@ use crate::{Millis, NodeId};
 
 use super::candidacy::{Candidacy, Cause};
 use crate::node::membership::config_checks::not_a_member;
-use crate::node::requests::origin::Origin;
+use crate::node::origin::Origin;
 use crate::node::{Node, Role, invalid};
 
 /// After this many ms at the latest the user is told why the node does not lead. That is sooner than the node gives up

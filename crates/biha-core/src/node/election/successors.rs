@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use crate::NodeId;
 use crate::config::Member;
 
-use crate::node::lead::Leader;
+use crate::node::Leader;
 use crate::node::{Node, Role};
 
 impl Node {

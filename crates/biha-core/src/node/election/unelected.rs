@@ -3,12 +3,9 @@
 //! position at which it left the WAL of elected leaders, and a candidate with less fetches the WAL up to there.
 
 use crate::wal::history::HistoryEntry;
-use crate::{NodeId, Position, Revision};
+use crate::{NodeId, Position};
 
 use crate::node::{Node, Wal};
-
-/// A candidate of an earlier revision streams from a voter that may not stand, and would follow this node onto its timeline.
-const FIRST_REVISION: Revision = 4;
 
 impl Node {
     /// Does the WAL end on a timeline that was opened without an election? Such WAL must not win against that
@@ -37,9 +34,7 @@ impl Node {
         if !self.is_on_unelected_timeline(position) {
             return Some(position);
         }
-        let may_vote = candidate != self.hard.node
-            && (self.stands_by_itself(self.hard.node) || self.revision_of(candidate) >= FIRST_REVISION)
-            && matches!(self.wal, Wal::Stopped { .. });
+        let may_vote = candidate != self.hard.node && matches!(self.wal, Wal::Stopped { .. });
         self.elected_end.filter(|_| may_vote)
     }
 

@@ -22,12 +22,12 @@ use crate::config::Mode;
 use crate::event::EventKind;
 use crate::message::{Goodbye, NodeState};
 use crate::step::Order;
-use crate::{Drain, Millis, NodeId, Position, Revision};
+use crate::{Drain, Millis, NodeId, Position};
 
-use super::commit::barrier::FlushBarrier;
 use super::membership::config_checks::not_a_member;
-use super::requests::origin::Origin;
 use super::{Node, Role, invalid};
+use crate::node::barrier::FlushBarrier;
+use crate::node::origin::Origin;
 
 pub(super) mod backlog;
 pub(super) mod readiness;
@@ -38,8 +38,6 @@ pub(super) mod watchdog;
 const MAX_ATTEMPTS: u8 = 3;
 /// While writes are stopped, the target is asked again after this fraction of the time that has passed.
 const POLL_DIVISOR: Millis = 8;
-/// A node of an earlier revision would wait for a shutdown checkpoint after a seal.
-const SEAL_REVISION: Revision = 4;
 
 /// A hand-over that has begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -329,7 +327,6 @@ impl Node {
         let remaining = self.config.contributions(Some(target), |id| id != self.hard.node && runs(id));
         self.disk_sick_since.is_none()
             && self.leader_failure().is_none()
-            && self.config.members.keys().all(|id| !self.hears(*id) || self.revision_of(*id) >= SEAL_REVISION)
             && self.config.write_needs().unmet_by(&remaining).is_none()
     }
 

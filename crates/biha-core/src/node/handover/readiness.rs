@@ -3,7 +3,7 @@
 use crate::command::CommandError;
 use crate::forecast::REPLAYED_SOON;
 use crate::node::invalid;
-use crate::node::requests::origin::Origin;
+use crate::node::origin::Origin;
 use crate::{Drain, Lsn, Millis, NodeId, Standing};
 
 use super::backlog::{Backlog, IN_FLIGHT};

@@ -7,9 +7,9 @@ use crate::message::Message;
 use crate::{Drain, Lsn, NodeId, Standing, Use};
 
 use super::readiness::{AwaitedTarget, Judgement, Obstacle};
-use crate::node::requests::forward::{Pending, PendingRequest};
-use crate::node::requests::origin::Origin;
+use crate::node::origin::Origin;
 use crate::node::{Node, Role};
+use crate::node::{Pending, PendingRequest};
 
 impl Node {
     /// Begins to wait for the target of a switchover.
@@ -85,7 +85,7 @@ impl Node {
     }
 
     /// The awaited target has answered. Begins the hand-over if it is ready.
-    pub(in crate::node) fn on_replay_reply(&mut self, from: NodeId, replayed: Option<Lsn>) {
+    pub(in crate::node) fn on_replay_reply(&mut self, from: NodeId, replayed: Lsn) {
         let (now, end) = (self.now, self.position().map_or(Lsn(0), |own| own.lsn));
         let Role::Leader(leader) = &self.role else { return };
         // The leader may be fenced, or change the configuration: the hand-over begins when that is over.
@@ -101,8 +101,7 @@ impl Node {
         let Some((at, awaited)) = asked else { return };
         awaited.heard_at = now;
         let AwaitedTarget { origin, target, drain, since, failed_attempts, .. } = *awaited;
-        // A target of an older version cannot tell how far it has replayed.
-        let mut replay = || replayed.map_or(Judgement::Ready, |replayed| awaited.judge(now, replayed, end));
+        let mut replay = || awaited.judge(now, replayed, end);
         let judgement = match obstacle {
             Some(first @ (Obstacle::Backlog(_) | Obstacle::InDoubt(_))) => awaited.judge_obstacle(now, first),
             Some(obstacle) => match replay() {

@@ -289,7 +289,7 @@ impl Node {
         let serves_clients = failure == ProbeFailure::Port && self.probes.last_commit_at > closed_by;
         let may_resign =
             may_leave && watch.was_healthy && !serves_clients && self.best_successor(passes).is_some();
-        // A member of an earlier release has no probe. It is the second choice, and never a reason to resign.
+        // A member that has not reported a probe yet is the second choice, and never a reason to resign.
         let is_unprobed = |id: &NodeId| failure != ProbeFailure::Port && self.probe_report_of(*id).is_none();
         let successor = (self.best_successor(|id| self.streams_from_leader(*id) && passes(id)))
             .or_else(|| self.best_successor(|id| self.streams_from_leader(*id) && is_unprobed(id)))

@@ -16,8 +16,8 @@ use crate::message::Message;
 use crate::step::{Output, OwnAddress};
 use crate::{Incarnation, Millis, NodeId};
 
+use crate::node::origin::Origin;
 use crate::node::peers::Peer;
-use crate::node::requests::origin::Origin;
 use crate::node::{Node, Role};
 
 /// How often a node that has moved announces its address, in ms: at first, and after [`WARN_AFTER`].
@@ -329,7 +329,7 @@ impl Node {
         }
         let long = announcing_since.is_some_and(|since| now >= since + WARN_AFTER);
         let taken = who_has(&self.config, id, &own);
-        let warning = (taken.is_some() || long).then(|| other_address(id, &configured, &own, taken));
+        let warning = (taken.is_some() || long).then(|| other_address(&configured, &own, taken));
         self.addresses.next_announcement = now + ANNOUNCE_PERIODS[usize::from(long)];
         self.addresses.announcing_since.get_or_insert(now);
         if let Some(warning) = warning
@@ -439,7 +439,7 @@ fn describe(member: &Member) -> String {
 
 /// Warns that this node's files and the cluster's configuration have different addresses for it. `taken` is another member
 /// that has the address of the files.
-fn other_address(id: NodeId, configured: &Member, own: &Member, taken: Option<NodeId>) -> Output {
+fn other_address(configured: &Member, own: &Member, taken: Option<NodeId>) -> Output {
     let configured = describe(configured);
     let (text, hint) = match taken {
         Some(other) => (
@@ -454,13 +454,10 @@ fn other_address(id: NodeId, configured: &Member, own: &Member, taken: Option<No
                 "the cluster expects this node at {configured}, but its settings specify {}",
                 describe(own)
             ),
-            format!(
-                "No leader has updated the address. If there is no leader because all nodes have moved, register the new \
-                 addresses of the other nodes on one node: SELECT biha.add_node(ID, HOST, PORT, BIHA_PORT). If the leader runs \
-                 biha 0.1.0, run on the leader: SELECT biha.remove_node({id}); SELECT biha.add_node({id}, '{}', {}, {}). \
-                 Otherwise check that the other nodes can reach this node at its new address.",
-                own.host, own.port, own.biha_port
-            ),
+            "No leader has updated the address. If there is no leader because all nodes have moved, register the new \
+             addresses of the other nodes on one node: SELECT biha.add_node(ID, HOST, PORT, BIHA_PORT). \
+             Otherwise check that the other nodes can reach this node at its new address."
+                .to_owned(),
         ),
     };
     Output::Warning { text, hint }

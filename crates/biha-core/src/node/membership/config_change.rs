@@ -9,8 +9,8 @@ use crate::message::Message;
 use crate::step::Output;
 use crate::{Millis, NodeId};
 
-use crate::node::commit::barrier::FlushBarrier;
-use crate::node::requests::origin::Origin;
+use crate::node::barrier::FlushBarrier;
+use crate::node::origin::Origin;
 use crate::node::{Node, Role};
 
 /// After this many ms without a quorum the user is told that the outcome of the change is unknown.

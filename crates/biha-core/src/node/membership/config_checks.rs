@@ -3,9 +3,9 @@
 use crate::command::{CommandError, is_valid_site, not_a_site};
 use crate::config::ClusterConfig;
 use crate::settings::{Lossless, Setting, Settings};
-use crate::{Level, Millis, NodeId, WhenUnavailable, formats};
+use crate::{Level, Millis, NodeId, WhenUnavailable};
 
-use crate::node::commit::barrier::InheritedWal;
+use crate::node::barrier::InheritedWal;
 use crate::node::{Node, Role, invalid};
 
 /// The election timeout must be at least so many round trips, so that a leader keeps its lease when an answer is lost or late.
@@ -160,34 +160,6 @@ impl Node {
             return Err(CommandError::Failed("too few voters answer to change nquorum now".to_owned()));
         }
         Ok(())
-    }
-}
-
-impl Node {
-    /// Refuses the first site of a cluster, a level of durability, max_loss, encryption or a schedule while a member runs a release that
-    /// could not read the configuration any more. That member would not get it, and would continue with an old one.
-    pub(in crate::node) fn check_readers(&self, new: &ClusterConfig) -> Result<(), CommandError> {
-        let (revision, needs) = match formats::version_for_config(new) {
-            _ if new.settings.max_replay_lag.is_some() && self.config.settings.max_replay_lag.is_none() => {
-                (5, "biha 0.5.0 or later, which max_replay_lag needs")
-            }
-            version if version <= formats::version_for_config(&self.config) => return Ok(()),
-            4.. if !new.settings.schedule.jobs().is_empty() => {
-                (4, "biha 0.4.0 or later, which a schedule needs")
-            }
-            4.. if new.settings.encryption.is_offered() => (4, "biha 0.4.0 or later, which encryption needs"),
-            4.. if new.settings.max_loss.is_some() => (4, "biha 0.4.0 or later, which max_loss needs"),
-            4.. => (4, "biha 0.4.0 or later, which a level of durability needs"),
-            _ if new.sites().is_empty() => return Ok(()),
-            _ => (3, "biha 0.3.0 or later, which sites need"),
-        };
-        match new.members.keys().find(|id| self.revision_of(**id) < revision) {
-            None => Ok(()),
-            Some(id) => Err(invalid(
-                format!("node {id} is not known to run {needs}"),
-                "Update biha on every node, and start the nodes that are down.",
-            )),
-        }
     }
 }
 

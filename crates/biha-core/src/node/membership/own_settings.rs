@@ -9,7 +9,7 @@ use crate::command::{Command, CommandError, CommandResult, MemberSetting};
 use crate::config::Member;
 use crate::step::Output;
 
-use crate::node::requests::origin::Origin;
+use crate::node::origin::Origin;
 use crate::node::{Node, Role};
 
 /// How long to wait before a refused change is asked for again, in ms. A leader, for one, must stay electable until

@@ -7,11 +7,11 @@ use crate::hardstate::{NodeErrorKind, RewindState};
 use crate::settings::Setting;
 use crate::{DoubtChange, Drain, NodeId, RepairCheck, Term, WhenUnavailable};
 
-use super::origin::Origin;
 use crate::node::membership::config_checks::{
     check_counts, check_max_loss, check_relaxed_mode, check_synchronous, check_times, checked_priority,
     checked_site, not_a_member,
 };
+use crate::node::origin::Origin;
 use crate::node::{Node, Role, invalid};
 
 /// The most members that a cluster can have.
@@ -267,7 +267,6 @@ impl Node {
             MemberSetting::Site(value) => member.site = checked_site(value)?,
         }
         self.derive_standbys(&mut config);
-        self.check_readers(&config)?;
         if id == self.hard.node && !config.members.get(&id).is_some_and(Member::is_electable) {
             return Err(invalid(
                 format!("node {id} leads the cluster and must stay electable"),
@@ -312,7 +311,6 @@ impl Node {
         if changes.iter().any(sets_standbys) || check_synchronous(&self.config).is_ok() {
             check_synchronous(&config)?;
         }
-        self.check_readers(&config)?;
         Ok(config)
     }
 

@@ -4,11 +4,10 @@
 use crate::command::{Command, CommandError, CommandResult, RequestId};
 use crate::message::{Message, NodeState};
 use crate::step::Output;
-use crate::{Millis, NodeId, Term, wire};
+use crate::{Millis, NodeId, Term};
 
-use super::origin::Origin;
-use crate::node::handover::readiness::AwaitedTarget;
-use crate::node::{Node, Role, invalid};
+use crate::node::origin::Origin;
+use crate::node::{Node, Pending, PendingRequest, Role};
 
 /// After this many ms without an answer, the user is told that the outcome is unknown.
 const REQUEST_TIMEOUT: Millis = 15_000;
@@ -18,22 +17,6 @@ const RESEND_INTERVAL: Millis = 5000;
 const CALL_OFF_TIMEOUT: Millis = 3000;
 /// The most forwarded commands that may wait for an answer at the same time.
 const MAX_WAITING: usize = 64;
-
-/// A command that is not answered yet.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(in crate::node) struct PendingRequest {
-    /// When there is something to do for it.
-    pub(in crate::node) deadline: Millis,
-    pub(in crate::node) what: Pending,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(in crate::node) enum Pending {
-    /// It was forwarded, and its user waits for the outcome.
-    Forwarded(Forwarded),
-    /// This node leads, and a switchover waits for its target.
-    Target(AwaitedTarget),
-}
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(in crate::node) struct Forwarded {
@@ -87,18 +70,6 @@ impl Node {
             self.reply(origin, Err(CommandError::NoLeader));
             return;
         };
-        // A leader of revision 3 may not have announced it yet.
-        if !wire::can_read(self.revision_of(to).max(3), &message) {
-            let hint = "Update biha on every node.";
-            self.reply(
-                origin,
-                Err(invalid(
-                    format!("the leader, node {to}, runs a release of biha that does not know this setting"),
-                    hint,
-                )),
-            );
-            return;
-        }
         if self.pending_requests.len() >= MAX_WAITING {
             self.reply(origin, Err(CommandError::Busy));
             return;

@@ -2,5 +2,4 @@
 
 pub(super) mod commands;
 pub(super) mod forward;
-pub(super) mod origin;
 mod schedule;

@@ -3,8 +3,8 @@
 use crate::command::CommandError;
 use crate::{ClusterConfig, Job, Mode, NodeId, Operation, ScheduleEdit, Task};
 
-use super::origin::Origin;
 use crate::node::membership::config_checks::not_a_member;
+use crate::node::origin::Origin;
 use crate::node::{Node, invalid};
 
 impl Node {
@@ -64,7 +64,6 @@ impl Node {
         if config.settings.schedule.job(Operation::Switchover).is_none() {
             config.settings.switchover_from = None;
         }
-        self.check_readers(&config)?;
         Ok(config)
     }
 

@@ -11,7 +11,7 @@ use crate::config::ClusterConfig;
 use crate::event::EventKind;
 use crate::{Level, NodeId, Position, WhenUnavailable, commits_wait_for_sites};
 
-use crate::node::commit::barrier::FlushBarrier;
+use crate::node::barrier::FlushBarrier;
 use crate::node::{Node, Role, invalid};
 
 /// The sites for which a commit waits now.

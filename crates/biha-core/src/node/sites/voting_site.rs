@@ -10,7 +10,7 @@ use crate::config::{ClusterConfig, Member, Mode};
 use crate::event::EventKind;
 use crate::{Drain, Millis, NodeId};
 
-use crate::node::requests::origin::Origin;
+use crate::node::origin::Origin;
 use crate::node::{Node, Role, invalid};
 
 /// What brings the votes closer to their site.
