@@ -9,6 +9,7 @@ pub mod autovacuum_backlog;
 pub mod block_repairs;
 mod damage_record;
 mod disk_probe;
+mod download_result;
 mod file_upkeep;
 pub mod handover;
 mod kept_histories;

@@ -332,7 +332,7 @@ fn ask_others(status: &Status, place: &Place) -> (Answers, Vec<(NodeId, String)>
     for (id, output) in asked {
         let answer = output.map_err(Diagnostic::of).and_then(|text| parse(&text, place.block));
         match answer {
-            // A node of an earlier release does not know that it is in doubt.
+            // The record of doubts may not have reached that node yet.
             Ok(Some(Copy { damage: None, .. })) if !status.standing(id).allows_leader(Use::SupplyPage) => {
                 silent.push((id, IN_DOUBT.to_owned()));
             }
@@ -343,8 +343,7 @@ fn ask_others(status: &Status, place: &Place) -> (Answers, Vec<(NodeId, String)>
     (answers, silent)
 }
 
-/// Reads a member's answer: no row, or a row with either the damage or the page, or one row with each. Version 0.3.0 sends both
-/// in one row, and that page is ignored, because it comes from a buffer that was not verified.
+/// Reads a member's answer: no row, or a row with either the damage or the page, or one row with each.
 fn parse(answer: &str, block: u32) -> Result<Option<Copy>, Diagnostic> {
     let mut copy = None;
     for line in answer.lines().filter(|line| !line.is_empty()) {

@@ -243,7 +243,8 @@ pub fn prepared_process(xid: u32) -> *mut pg_sys::PGPROC {
     }
     #[cfg(feature = "pg19")]
     let xid = {
-        let next = super::xact::next_full_id();
+        // SAFETY: the function reads shared memory under a lock.
+        let next = unsafe { pg_sys::ReadNextFullTransactionId() }.value;
         pg_sys::FullTransactionId { value: next.wrapping_sub((next as u32).wrapping_sub(xid).into()) }
     };
     // SAFETY: the function takes its own lock, and the boundary turns an ERROR into a panic.

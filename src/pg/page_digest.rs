@@ -61,8 +61,6 @@ pub enum Defect {
 /// Computes the digests of this server's current pages. To be used in a transaction, for a short time.
 pub struct PageDigests {
     pub log: XactLog,
-    /// The kind of digests that all compared nodes can compute.
-    revision: u32,
     is_leader: bool,
     pages: LivePages,
     /// The page that is being masked, followed by spare pages.
@@ -73,9 +71,8 @@ pub struct PageDigests {
 }
 
 impl PageDigests {
-    pub fn new(revision: u32, is_leader: bool) -> Self {
+    pub fn new(is_leader: bool) -> Self {
         PageDigests {
-            revision,
             is_leader,
             log: XactLog::default(),
             pages: LivePages::new(),
@@ -99,7 +96,7 @@ impl PageDigests {
     }
 
     /// The bits of a heap page in the visibility map. PostgreSQL treats a corrupt page of the map as empty.
-    pub fn map_bits(&mut self, heap: &Place) -> u8 {
+    fn map_bits(&mut self, heap: &Place) -> u8 {
         let (wanted, (cached, page)) = (visibility_map::page_of(heap), &mut self.map);
         if cached.replace(wanted) != Some(wanted) && self.maps.read(&wanted, page).is_err() {
             page.bytes_mut().fill(0);
@@ -132,7 +129,7 @@ impl PageDigests {
             }
             // These two methods initialize pages without WAL.
             Method::Heap | Method::SpGist if page.field(LOWER) == HEADER_SIZE => return Ok(EMPTY),
-            Method::Brin if self.revision >= 2 => {
+            Method::Brin => {
                 brin::check_and_mask(page, place, &mut self.pages, self.is_leader)
                     .map_err(|why| Defect::Wrong(why.into()))?;
             }
@@ -150,7 +147,7 @@ impl PageDigests {
             unsafe { pg_guard_ffi_boundary(|| mask(page.cast(), place.block)) };
         }
         // The mask of an unused page erases its whole content.
-        let is_extended = self.revision >= 1 && self.scratch[0].field(LOWER) != 0;
+        let is_extended = self.scratch[0].field(LOWER) != 0;
         let digest = XxHash3_64::oneshot(self.scratch[0].bytes())
             ^ masked_flags
             ^ if is_extended { extension } else { 0 };

@@ -6,7 +6,7 @@
 use biha_core::Lsn;
 use pgrx::pg_sys;
 
-use super::{internals, xact, xlog};
+use super::{internals, xlog};
 
 /// An attempt fails only if another process writes WAL without flushing a whole record.
 const ATTEMPTS: u32 = 5;
@@ -20,7 +20,7 @@ pub fn seal() -> Option<Lsn> {
         unsafe {
             let lock = internals::WAL_WRITE.address();
             pg_sys::LWLockAcquire(lock, pg_sys::LWLockMode::LW_EXCLUSIVE);
-            let (flushed, written) = (xact::flushed(), Lsn(pg_sys::GetXLogWriteRecPtr()));
+            let (flushed, written) = (xlog::flushed(), Lsn(pg_sys::GetXLogWriteRecPtr()));
             if is_usable_end(flushed, written, record_end) {
                 return Some(flushed);
             }

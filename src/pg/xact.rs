@@ -205,12 +205,6 @@ pub fn commit_end() -> Lsn {
     Lsn(unsafe { pg_sys::XactLastCommitEnd })
 }
 
-/// How far the WAL is on this server's own disk.
-pub fn flushed() -> Lsn {
-    // SAFETY: the function reads shared memory and must not be called in recovery, where no transaction writes.
-    Lsn(unsafe { pg_sys::GetFlushRecPtr(std::ptr::null_mut()) })
-}
-
 /// The value of [`wal_bytes`] before this transaction's PREPARE record.
 static BYTES_BEFORE_PREPARE: AtomicU64 = AtomicU64::new(0);
 
@@ -225,7 +219,7 @@ pub fn prepare_end() -> Lsn {
     // SAFETY: this is a plain variable of this process.
     let start = Lsn(unsafe { pg_sys::ProcLastRecPtr });
     let length = wal_bytes().wrapping_sub(BYTES_BEFORE_PREPARE.load(Relaxed));
-    record_end(start, length, xlog::PAGE, xlog::segment_size()).min(flushed())
+    record_end(start, length, xlog::PAGE, xlog::segment_size()).min(xlog::flushed())
 }
 
 /// Ends this session at its next check for interrupts, without telling the client anything more. PostgreSQL's

@@ -8,7 +8,7 @@ use biha_core::{Lsn, Timeline};
 use pgrx::pg_sys;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 
-use crate::pg::{control, postmaster, recovery, xact};
+use crate::pg::{control, postmaster, recovery};
 
 unsafe extern "C-unwind" {
     fn RequestCheckpoint(flags: std::ffi::c_int);
@@ -55,7 +55,7 @@ pub fn begin_checkpoint() {
 /// the background writer's next snapshot: up to 15 s on an idle server (`RecordTransactionAbort` in xact.c).
 pub fn flush_soon() {
     let inserted = inserted();
-    if inserted > xact::flushed() {
+    if inserted > flushed() {
         // SAFETY: the function sets a position in shared memory and wakes the WAL writer.
         unsafe { pg_sys::XLogSetAsyncXactLSN(inserted.0) };
     }
@@ -101,6 +101,12 @@ pub fn write_filler(length: u64) {
 pub fn inserted() -> Lsn {
     // SAFETY: the function reads shared memory. The caller has checked that recovery has ended.
     end_of_written(Lsn(unsafe { pg_sys::GetXLogInsertRecPtr() }))
+}
+
+/// How far the WAL is on this server's own disk.
+pub fn flushed() -> Lsn {
+    // SAFETY: the function reads shared memory and must not be called in recovery, where no transaction writes.
+    Lsn(unsafe { pg_sys::GetFlushRecPtr(std::ptr::null_mut()) })
 }
 
 /// Where the WAL ends, if the next record is to be inserted at `place`, as `pg_current_wal_insert_lsn()` gives it.

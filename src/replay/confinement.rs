@@ -17,7 +17,7 @@ use crate::pg::report::ToPostgres;
 
 /// Installs the hooks if bihactl has started this server for a recovery, and returns whether it has. Called in `_PG_init`.
 pub fn install_if_requested() -> bool {
-    if !is_requested() {
+    if !super::is_confined() {
         return false;
     }
     redo::relocate_tablespaces(location);
@@ -30,10 +30,6 @@ pub fn install_if_requested() -> bool {
         database_copies::install(|_| {});
     }
     true
-}
-
-pub fn is_requested() -> bool {
-    env::var_os(VARIABLE).is_some()
 }
 
 fn location(tablespace: u32, original: &Path) -> PathBuf {

@@ -197,7 +197,7 @@ fn note_checkpoint(state: &mut State, redo: Lsn) {
 
 /// Keeps only what concerns the copies that a recovery could repeat. A temporary server leaves the record for bihactl.
 fn forget_the_past(state: &mut State) {
-    if super::confinement::is_requested() {
+    if super::is_confined() {
         return;
     }
     let redo = control_file().redo;

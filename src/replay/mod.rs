@@ -46,6 +46,11 @@ pub fn register() {
     wait::register();
 }
 
+/// Whether this is one of bihactl's temporary servers, whose replay is [confined](confinement).
+pub fn is_confined() -> bool {
+    std::env::var_os(biha_core::confinement::VARIABLE).is_some()
+}
+
 /// Installs the hooks of the startup process. Called in `_PG_init` of a member.
 pub fn install() {
     wait::install();

@@ -18,7 +18,7 @@ use crate::settings::guc;
 
 /// Setting it to a need raises an ERROR if this server does not have what is needed.
 pub const SETTING: &CStr = c"biha.can_replay";
-/// The prefix that marks an ERROR as the answer "no". It is part of the protocol between members, including those of biha 0.3.0, so it
+/// The prefix that marks an ERROR as the answer "no". It is part of the protocol between members, so it
 /// must never be reworded.
 const NO: &str = "this node could not replay that: ";
 /// The leader makes a file with this name and its number in a directory while it asks for it.

@@ -17,7 +17,7 @@ use crate::pg::client::acts_as_superuser;
 use crate::pg::place::database_directory;
 use crate::pg::report::ToPostgres;
 use crate::pg::utility::{NewPlace, UtilityStatement};
-use crate::pg::{recovery, settings, xact};
+use crate::pg::{recovery, settings, xact, xlog};
 use crate::settings::guc;
 
 /// How long the others have to answer. They are asked at the same time.
@@ -125,7 +125,7 @@ fn ask(status: &Status, others: &[NodeId], need: &Need) {
     let refusing: Vec<NodeId> =
         (answers.iter()).filter(|(_, answer)| matches!(answer, Answer::No(_))).map(|(id, _)| *id).collect();
     if !refusing.is_empty() {
-        let replayed = format!("CALL biha.wait_for_lsn('{}', '10 s')", xact::flushed());
+        let replayed = format!("CALL biha.wait_for_lsn('{}', '10 s')", xlog::flushed());
         let again = put(&refusing, &[&replayed, &question]);
         for (id, answer) in again.into_iter().filter(|(_, answer)| !matches!(answer, Answer::Unknown(_))) {
             if let Some((_, first)) = answers.iter_mut().find(|(other, _)| *other == id) {
@@ -162,15 +162,9 @@ fn put(members: &[NodeId], statements: &[&str]) -> Vec<(NodeId, Answer)> {
     ended.into_iter().map(|(id, output)| (id, Answer::of(output.err()))).collect()
 }
 
-/// Why a member has not answered. An older biha does not know the question.
+/// Why a member has not answered.
 fn without_answer(error: &PsqlError) -> String {
-    // PostgreSQL raises this for an unknown setting with a reserved prefix.
-    const INVALID_NAME: &str = "42602";
-    if error.has_sqlstate(INVALID_NAME) {
-        "it runs an older version of biha, which lacks this check".to_owned()
-    } else {
-        error.to_string().trim_end_matches('.').to_owned()
-    }
+    error.to_string().trim_end_matches('.').to_owned()
 }
 
 fn sentences(nodes: &[(NodeId, String)]) -> String {
@@ -209,18 +203,4 @@ fn warn(need: &Need, unknown: &[(NodeId, String)]) {
         .detail(sentences(unknown))
         .hint(hint)
         .report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_WARNING);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_older_member_is_named_as_such() {
-        assert!(
-            without_answer(&PsqlError::Statement { sqlstate: "42602".into(), message: String::new() })
-                .contains("older version")
-        );
-        assert_eq!(without_answer(&PsqlError::Failed("Connection refused".into())), "Connection refused");
-    }
 }

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::Invalid;
 use super::client_rules::RuleFile;
 
-pub use biha_core::parameters::{MAX_SIZE, SMALL_SIZE};
+pub use biha_core::parameters::MAX_SIZE;
+use biha_core::parameters::MAX_VALUE_SIZE;
 
 /// Two identifiers and a dot.
 const MAX_NAME_LENGTH: usize = 127;
@@ -104,8 +105,8 @@ pub fn check(name: &str, value: &str) -> Result<(), Invalid> {
         return Err(Invalid { message, detail: detail.to_owned() });
     }
     let detail = match name {
-        _ if value.len() > SMALL_SIZE => {
-            format!("A value is limited to {SMALL_SIZE} bytes.")
+        _ if value.len() > MAX_VALUE_SIZE => {
+            format!("A value is limited to {MAX_VALUE_SIZE} bytes.")
         }
         _ if value.contains(['\n', '\r', '\0']) => "A value must not contain a line break.".to_owned(),
         "shared_preload_libraries" if value.split(',').next().map(str::trim) != Some("biha") => {

@@ -21,7 +21,7 @@ use crate::pg::report::ToPostgres;
 use crate::pg::text::{JsonText, Text};
 use crate::pg::{recovery, settings};
 use crate::settings::client_rules::RuleFile;
-use crate::settings::parameters::{self, MAX_SIZE, Parameters, SMALL_SIZE, Values};
+use crate::settings::parameters::{self, MAX_SIZE, Parameters, Values};
 use crate::settings::{Invalid, guc};
 
 /// The nodes that a value is for.
@@ -380,17 +380,6 @@ fn raise_refusals(verdicts: impl IntoIterator<Item = (NodeId, ProposalAnswer)>) 
                 format!("node {id} does not work with these parameters"),
                 &format!("With the parameters in force, {reason}."),
                 "Nothing was stored, and the node has returned to its previous parameters.",
-            ),
-            ProposalAnswer::TooOld => error_with_hint(
-                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-                format!("node {id} runs a version of biha without cluster parameters"),
-                "Upgrade biha on that node, and restart it.",
-            ),
-            ProposalAnswer::TooLarge => error_with_detail(
-                PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
-                "the cluster parameters are too large",
-                &format!("Node {id} runs a version of biha that limits them to {SMALL_SIZE} bytes as JSON."),
-                "Upgrade biha on that node, and restart it.",
             ),
             ProposalAnswer::NoAnswer(error) => {
                 let text = format!("node {id} has not checked the parameters: {error}");

@@ -75,7 +75,7 @@ fn prewarm(timeout: Option<Interval>, call: pg_sys::FunctionCallInfo) {
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             format!("could not fetch the hot pages of node {leader}"),
             &format!("The query failed: {error}."),
-            "The leader must run biha 0.4.0 or later. \"bihactl doctor\" checks the connections between the nodes.",
+            "\"bihactl doctor\" checks the connections between the nodes.",
         )
     });
     log!("{load}");

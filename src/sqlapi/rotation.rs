@@ -108,15 +108,9 @@ fn refuse(refusal: Refusal) -> ! {
             "",
             "Start or remove the nodes for which biha.rotation() is waiting.".to_owned(),
         ),
-        Refusal::OlderRelease(id) => (
-            format!("node {id} runs a version of biha that cannot rotate secrets"),
-            "It would not receive the new secrets.",
-            "Update biha on every node, restart them with \"bihactl restart --rolling\", and try again."
-                .to_owned(),
-        ),
         Refusal::NoReport(id) => (
-            format!("node {id} is not known to support the rotation of secrets"),
-            "It has not reported to this leader, and may run a version of biha before 0.4.0.",
+            format!("node {id} has not reported its secrets to this leader"),
+            "The password that it accepts is not known.",
             format!("Start it, or remove it: bihactl remove --id {id}"),
         ),
         Refusal::Repairing(id) => (

@@ -16,7 +16,7 @@ use crate::files::last_verification;
 use crate::pg::interrupts;
 use crate::pg::report::ToPostgres;
 use crate::pg::text::Text;
-use crate::replay::confinement;
+use crate::replay;
 use crate::verify::connection::Addresses;
 use crate::verify::databases::{self, Limits, Selection, TableName};
 use crate::verify::report::RelationVerdict;
@@ -190,7 +190,7 @@ fn verify_step(request: Option<Text>) -> String {
         invalid("invalid request", "This function is internal. Call biha.verify() instead.")
     };
     // Only bihactl can connect to its temporary server.
-    if !(request.only_reads_data() && confinement::is_requested()) {
+    if !(request.only_reads_data() && replay::is_confined()) {
         require_member();
         // A digest can confirm a guess about a page's contents.
         super::require_access_to_blocks();

@@ -45,8 +45,8 @@ pub fn to(request: Request) -> Result<String, Diagnostic> {
         {
             return Err("the request is too large".into());
         }
-        Request::Read { items, watch, revision, writes_before } => {
-            let mut readings = read_all(&items, watch, revision);
+        Request::Read { items, watch, writes_before, .. } => {
+            let mut readings = read_all(&items, watch);
             if let Some(xid) = writes_before {
                 add_writes(&items, &mut readings.items, xid);
             }
@@ -108,11 +108,11 @@ fn overview() -> Result<Overview, Diagnostic> {
     })
 }
 
-fn read_all(items: &[Item], watch: bool, revision: u32) -> Readings {
+fn read_all(items: &[Item], watch: bool) -> Readings {
     let (began, images_since) = (Instant::now(), xlog::images_since());
     // A restored server is no member, and has no followers.
     let is_leader = crate::board::exists() && !recovery::in_progress();
-    let mut reader = Reader { pages: PageDigests::new(revision, is_leader), wal_end: Lsn(0) };
+    let mut reader = Reader { pages: PageDigests::new(is_leader), wal_end: Lsn(0) };
     let mut readings: Vec<Reading> = items.iter().map(|item| reader.read(*item)).collect();
     while watch && began.elapsed() < WATCH_TIME {
         std::thread::sleep(WATCH_PAUSE);
@@ -197,13 +197,6 @@ impl Reader {
                     |error| Value::Defect(error.into()),
                     |()| Value::Digest(XxHash3_64::oneshot(map.as_bytes())),
                 ))
-            }
-            Target::MapBits(storage) => {
-                let (lsn, _) = self.pages.read(&storage.place(element), storage.method, None);
-                Reading {
-                    lsn,
-                    ..Reading::new(Value::Digest(self.pages.map_bits(&storage.place(element)).into()))
-                }
             }
             Target::Blocks(storage) => self.block(storage, element, None),
             Target::Sequence(storage, increment) => self.block(storage, element, Some(increment)),

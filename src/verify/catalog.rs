@@ -75,10 +75,9 @@ impl Catalog {
         matches!(target, Target::File(storage) | Target::Blocks(storage) if self.relations.get(&storage).is_some_and(|entry| entry.is_index))
     }
 
-    /// The target for the contents of a relation, with digests of this revision.
-    pub fn contents(&self, storage: Storage, revision: u32) -> Target {
-        let increment =
-            self.relations.get(&storage).and_then(|entry| entry.increment).filter(|_| revision > 0);
+    /// The target for the contents of a relation.
+    pub fn contents(&self, storage: Storage) -> Target {
+        let increment = self.relations.get(&storage).and_then(|entry| entry.increment);
         increment.map_or(Target::Blocks(storage), |increment| Target::Sequence(storage, increment))
     }
 

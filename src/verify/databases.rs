@@ -65,7 +65,7 @@ pub(super) fn compare(comparison: &mut Comparison<'_>, selection: &Selection) ->
     }
     let sizes = comparison.compare_files()?;
     let blocks = sizes.into_iter().map(|(storage, blocks)| Item {
-        target: comparison.catalog.contents(storage, comparison.nodes.revision),
+        target: comparison.catalog.contents(storage),
         first: 0,
         count: *blocks.end(),
     });

@@ -25,7 +25,7 @@ use std::fmt::{self, Display, Formatter};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
     Canceled,
-    /// The node, or the extension in `biha_db`, is older than 0.5.0.
+    /// The node, or the extension in `biha_db`, is too old.
     Unsupported(biha_core::NodeId),
     /// A node has not answered, for this reason.
     NoAnswer(biha_core::NodeId, String),
@@ -39,7 +39,10 @@ impl Display for Error {
         match self {
             Error::Canceled => f.write_str("the verification was canceled"),
             Error::Unsupported(node) => {
-                write!(f, "node {node} has a version of biha before 0.5.0, or the extension was not updated")
+                write!(
+                    f,
+                    "node {node} has a version of biha before 0.7.0, or ALTER EXTENSION biha UPDATE is due"
+                )
             }
             Error::NoAnswer(node, why) => write!(f, "node {node} did not answer: {why}"),
             Error::LeaderChanged => f.write_str("the leader changed during the verification"),

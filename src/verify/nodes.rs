@@ -40,8 +40,6 @@ pub struct Nodes<'a> {
     pub wrong: Vec<NodeId>,
     /// See [`Readings::images_since`].
     pub images_since: Option<Lsn>,
-    /// The newest [`REVISION`] of the digests that all nodes have.
-    pub revision: u32,
     nodes: BTreeMap<NodeId, Node>,
     limits: Limits,
     /// The leader's position after its last reading.
@@ -73,7 +71,6 @@ impl<'a> Nodes<'a> {
             leader,
             wrong: Vec::new(),
             images_since: None,
-            revision: 0,
             nodes: channels.map(node).collect(),
             limits,
             position: None,
@@ -137,7 +134,9 @@ impl<'a> Nodes<'a> {
         self.read_once(&[self.leader], &[], false)?;
         self.await_replay()?;
         let mut overviews: BTreeMap<NodeId, Overview> = self.ask(&self.all(), &Request::Overview)?;
-        self.revision = overviews.values().map(|overview| overview.revision).fold(REVISION, u32::min);
+        if let Some((id, _)) = overviews.iter().find(|(_, overview)| overview.revision < REVISION) {
+            return Err(Error::Unsupported(*id));
+        }
         let mut overview = overviews.remove(&self.leader).ok_or(Error::LeaderChanged)?;
         let oldest = &mut overview.transactions.start;
         *oldest = overviews.values().fold(*oldest, |oldest, other| oldest.max(other.transactions.start));
@@ -193,7 +192,7 @@ impl<'a> Nodes<'a> {
         }
         let answers: BTreeMap<NodeId, Readings> = self.ask(
             ids,
-            &Request::Read { items: items.to_vec(), watch, revision: self.revision, writes_before: None },
+            &Request::Read { items: items.to_vec(), watch, revision: REVISION, writes_before: None },
         )?;
         if let Some((id, _)) = answers.iter().find(|(_, readings)| readings.items.len() != items.len()) {
             return Err(invalid_answer(*id));

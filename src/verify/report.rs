@@ -51,7 +51,7 @@ impl Kind {
 
     pub(super) fn of(target: Target) -> Kind {
         match target {
-            Target::Blocks(_) | Target::Sequence(..) | Target::MapBits(_) => Kind::Block,
+            Target::Blocks(_) | Target::Sequence(..) => Kind::Block,
             Target::File(_) | Target::RelationMap(_) => Kind::File,
             Target::Transactions => Kind::Transaction,
         }

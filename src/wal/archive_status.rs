@@ -10,7 +10,7 @@ use biha_core::wal::timeline_of_file;
 use super::{DIR, history};
 use crate::board::{self, leader_wal};
 use crate::files::{self, sync_directory};
-use crate::pg::{archiver, settings, xact, xlog};
+use crate::pg::{archiver, settings, xlog};
 
 /// The directory of the notes, in pg_wal.
 const NOTES: &str = "archive_status";
@@ -111,7 +111,7 @@ pub fn waiting() -> io::Result<Vec<String>> {
 pub fn archived_up_to(own: Timeline, known: u64) -> io::Result<Option<(Timeline, u64)>> {
     let size = xlog::segment_size();
     // PostgreSQL marks a segment for the archiver before it says that the whole of it is flushed. So this is read first.
-    let written = size.containing(xact::flushed());
+    let written = size.containing(xlog::flushed());
     let files = unarchived()?;
     let segments = files.iter().filter_map(|name| size.number_of(name));
     let first = segments.filter(|number| *number > known).fold(written, u64::min);

@@ -118,7 +118,7 @@ fn report(seen: &Snapshot, is_open: bool) -> Option<RoutingReport> {
         serves_reads,
         lag: seen.replay_lag(),
         http_port: seen.facts.http_port,
-        version: Some(status.config.version.into()),
+        version: status.config.version.into(),
         members: status.members.iter().filter_map(member).collect(),
     })
 }

@@ -175,7 +175,7 @@ impl Cluster {
                 .on(self.own)
         });
         let probe = self.member(self.own).and_then(|own| self.probe(own)).map(|problem| problem.on(self.own));
-        // Releases before 0.6.0 do not know the record of doubts, but show what a member reports.
+        // This report also reaches a node that could not read its record of doubts.
         let doubt = self.member(self.own).and_then(|own| self.doubt(own)).map(|problem| problem.on(self.own));
         let mut problems: Vec<Problem> = error.into_iter().chain(probe).chain(doubt).collect();
         if self.leads() && self.is_writable() {

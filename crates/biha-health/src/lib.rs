@@ -1,7 +1,7 @@
 //! The rules by which biha finds the problems of a cluster.
 //!
-//! **Architecture invariant:** every problem is judged here or by the server itself, and no output has a rule of its own. Servers apply
-//! these rules. bihactl applies the same rules only on behalf of a server that cannot, such as a server of an earlier release.
+//! **Architecture invariant:** every problem is judged here or by the server itself, and no output has a rule of its own. Only
+//! servers apply these rules.
 #![forbid(unsafe_code)]
 
 pub mod backups;

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::process;
+use procfs::process::Process;
 
 /// The time between two samples of the processes' states.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -90,8 +90,19 @@ impl Timer {
 
 /// The harness adopts its servers, so all processes of a test are its descendants.
 fn is_test_busy() -> bool {
-    let descendants = process::descendants(std::process::id().cast_signed());
-    descendants.iter().any(|process| matches!(process.state, 'R' | 'D'))
+    let mut pending = Vec::from_iter(Process::myself());
+    while let Some(parent) = pending.pop() {
+        // The kernel lists each child under the thread that started it.
+        let children =
+            parent.tasks().into_iter().flatten().flatten().flat_map(|thread| thread.children()).flatten();
+        for child in children.flat_map(|pid| Process::new(pid.cast_signed())) {
+            if child.stat().is_ok_and(|stat| matches!(stat.state, 'R' | 'D')) {
+                return true;
+            }
+            pending.push(child);
+        }
+    }
+    false
 }
 
 #[cfg(test)]

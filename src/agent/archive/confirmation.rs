@@ -16,7 +16,7 @@ use super::search::Search;
 use crate::board::backups;
 use crate::files::paths;
 use crate::pg::report::ToPostgres;
-use crate::pg::{archiver, clock, recovery, xact, xlog};
+use crate::pg::{archiver, clock, recovery, xlog};
 use crate::wal::history;
 
 /// So many waiting segments are a backlog. A shorter queue is ordinary on a busy server.
@@ -56,7 +56,7 @@ impl Confirmation {
 
     /// To be called once a second with the segment up to which all counts as archived. `inherited` is the same in the former leader's report.
     pub fn observe(&mut self, archived: u64, inherited: u64) {
-        let (failures, written) = (archiver::work().failed, xlog::segment_size().containing(xact::flushed()));
+        let (failures, written) = (archiver::work().failed, xlog::segment_size().containing(xlog::flushed()));
         let at_start = (failures, if inherited == 0 { archived } else { inherited });
         let (failures_before, archived_before) =
             self.before.replace((failures, archived)).unwrap_or(at_start);

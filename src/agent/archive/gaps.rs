@@ -15,7 +15,7 @@ use biha_health::backups::Lost;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
 use super::verification::{ArchivedCopy, Verification};
-use crate::agent::owed_wal::DownloadResult;
+use crate::agent::download_result::DownloadResult;
 use crate::board::backups;
 use crate::files::paths::ARCHIVE_GAP_SEARCH;
 use crate::pg::report::ToPostgres;

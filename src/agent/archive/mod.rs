@@ -44,7 +44,7 @@ use self::placeholders::Placeholders;
 use self::progress::{Progress, ProgressFile};
 use self::refusals::Refusals;
 use self::timelines::ArchivedTimelines;
-use super::owed_wal::DownloadResult;
+use super::download_result::DownloadResult;
 use crate::board::leader_wal::{Told, told};
 use crate::board::{self, Status};
 use crate::files::paths;
@@ -54,7 +54,7 @@ use crate::settings::guc;
 use crate::wal::archive_status::Note;
 use crate::wal::{self, archive_status, history, partial_segment, summaries};
 
-/// How long a new leader may take to say what it has archived. One of biha 0.2.0 never does.
+/// How long a new leader may take to say what it has archived.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often a running search in the archive is polled.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(50);

@@ -24,9 +24,7 @@ use crate::board;
 use crate::files::pause_point;
 use crate::lifecycle::{self, Repair};
 use crate::members::conninfo;
-use crate::pg::{
-    backends, postmaster, process, recovery, slots, wait, walreceiver, walsender, worker, xact, xlog,
-};
+use crate::pg::{backends, postmaster, process, recovery, slots, wait, walreceiver, walsender, worker, xlog};
 use crate::session::gate::drain::drain as drain_commits;
 use crate::settings::guc;
 use crate::settings::log_level::AGENT;
@@ -92,7 +90,7 @@ fn write_buffers_and_prewarm(
 fn finish_commits(id: OrderId) {
     drain_commits(|| is_superseded(id));
     // The target must receive the commits that did not wait for their flush, and the WAL writer would take up to 0.6 s.
-    if board::commits().lowered_end.load(Ordering::SeqCst) > xact::flushed().0 {
+    if board::commits().lowered_end.load(Ordering::SeqCst) > xlog::flushed().0 {
         xlog::flush();
     }
 }

@@ -10,6 +10,7 @@ use std::path::Path;
 use biha_core::wal::SegmentSize;
 use biha_core::{Lsn, NodeId, Timeline};
 
+use crate::agent::download_result::DownloadResult;
 use crate::files::{free_bytes, remove_file, space};
 use crate::members::query::select_in_thread;
 use crate::wal::DIR;
@@ -48,18 +49,6 @@ pub struct Fetch {
     pub has_all_members: bool,
     pub size: SegmentSize,
     pub may_give_up_replaced_data: bool,
-}
-
-#[derive(Debug, Default)]
-pub struct DownloadResult {
-    pub fetched: Vec<String>,
-    /// The segments of which every member has said that it has no valid file.
-    pub nowhere: BTreeSet<u64>,
-    /// The other segments that were not fetched.
-    pub postponed: BTreeSet<u64>,
-    pub error: Option<String>,
-    /// Lines for the log about the replaced data that has given up its space.
-    pub removals: Vec<String>,
 }
 
 impl Fetch {

@@ -16,9 +16,9 @@ use biha_core::wal::timeline_of_file;
 use biha_core::{Lsn, Mode, NodeId};
 use pgrx::{log, warning};
 
-pub use self::fetch::DownloadResult;
 use self::fetch::{Fetch, Source, Wanted};
 use super::archive::Archive;
+use super::download_result::DownloadResult;
 use crate::board::Status;
 use crate::files::fault;
 use crate::members::conninfo;

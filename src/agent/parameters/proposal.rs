@@ -17,7 +17,7 @@ use crate::files::{cluster_rules, paths};
 use crate::members::call;
 use crate::members::psql::PsqlError;
 use crate::settings::guc;
-use crate::settings::parameters::{MAX_SIZE, Parameters, SMALL_SIZE};
+use crate::settings::parameters::{MAX_SIZE, Parameters};
 
 /// The file from which the followers read the proposal.
 const PROPOSED: Record<Parameters> =
@@ -28,9 +28,6 @@ const NAME: &str = "biha_parameter_check";
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long a member may take to answer a simple query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Settings that came with cluster parameters, and with large ones. The SQL objects are replicated, and so do not tell what a library knows.
-const SINCE_PARAMETERS: &str = "biha.parameters_version";
-const SINCE_LARGE_PARAMETERS: &str = "biha.replaced_data_bytes";
 
 /// What a member has answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,10 +36,6 @@ pub enum ProposalAnswer {
     Refuses(String),
     /// It has failed the service test with the parameters in force.
     IsHarmed(String),
-    /// It runs a release without cluster parameters.
-    TooOld,
-    /// It runs a release that is limited to [`SMALL_SIZE`].
-    TooLarge,
     NoAnswer(PsqlError),
 }
 
@@ -79,23 +72,17 @@ pub fn try_on_all(
     }
     publish(parameters)?;
     let others = config.members.iter().filter(|(id, member)| **id != own && member.mode == Mode::Regular);
-    let (mut verdicts, mut supporting) = (Vec::new(), Vec::new());
-    let (setting, refusal) = if parameters.to_json().len() > SMALL_SIZE {
-        (SINCE_LARGE_PARAMETERS, ProposalAnswer::TooLarge)
-    } else {
-        (SINCE_PARAMETERS, ProposalAnswer::TooOld)
-    };
-    let is_supported = format!("SELECT pg_catalog.pg_settings_get_flags('{setting}') IS NOT NULL");
-    for (id, answer) in ask(others.map(|(id, _)| *id), &is_supported, QUERY_TIMEOUT) {
+    let (mut verdicts, mut answering) = (Vec::new(), Vec::new());
+    // A member that hangs is found out without the long timeout of a trial start.
+    for (id, answer) in ask(others.map(|(id, _)| *id), "SELECT true", QUERY_TIMEOUT) {
         match answer {
-            Ok(answer) if answer == "t" => supporting.push(id),
-            Ok(_) => verdicts.push((id, refusal.clone())),
+            Ok(_) => answering.push(id),
             Err(error) => verdicts.push((id, ProposalAnswer::NoAnswer(error))),
         }
     }
     // New rules go to one follower at a time, and to no further node after a refusal.
     let has_new_rules = parameters.pg_hba != cluster_rules::present().pg_hba;
-    let groups = supporting.chunks(if has_new_rules { 1 } else { usize::MAX });
+    let groups = answering.chunks(if has_new_rules { 1 } else { usize::MAX });
     for (id, answer) in
         groups.flat_map(|ids| ask(ids.iter().copied(), "SELECT biha.check_parameters()", TRIAL_TIMEOUT))
     {

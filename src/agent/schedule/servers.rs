@@ -40,7 +40,7 @@ pub fn start_time(id: NodeId) -> Result<WallTime, JobError> {
     value_of(id, START_TIME)
 }
 
-/// Makes a trial start. A referee keeps the SQL objects with which it was created, and may lack `biha.check_start()`.
+/// Makes a trial start.
 pub fn check_start(id: NodeId) -> Result<(), JobError> {
     match value_of::<String>(id, "current_setting('biha.start_errors')")? {
         errors if errors.is_empty() => Ok(()),
@@ -85,10 +85,8 @@ pub fn has_pending_settings(id: NodeId) -> Result<bool, JobError> {
                                   pending_restart AS differs_from_files, source = 'command line' AS is_from_command_line \
                            FROM pg_settings WHERE pending_restart OR starts_with(name, 'max_')";
     const HELD_BACK: &str = "SELECT current_setting('biha.waiting_settings') AS held_back";
-    let reads_files: bool = value_of(id, "to_regprocedure('biha.file_settings()') IS NOT NULL")?;
     // Reading the files marks the settings that differ from them, so it comes first.
-    let rows: Vec<Row> =
-        ask(id, if reads_files { &[IN_FILES, RUNNING, HELD_BACK] } else { &[RUNNING, HELD_BACK] })?;
+    let rows: Vec<Row> = ask(id, &[IN_FILES, RUNNING, HELD_BACK])?;
     let (mut running, mut in_files, mut waiting) = (BTreeMap::new(), BTreeMap::new(), "");
     for row in &rows {
         match *row {
@@ -104,7 +102,7 @@ pub fn has_pending_settings(id: NodeId) -> Result<bool, JobError> {
             Row::HeldBack { ref held_back } => waiting = held_back.as_str(),
         }
     }
-    let settings = StartSettings { running, in_files: reads_files.then_some(in_files), held_back: waiting };
+    let settings = StartSettings { running, in_files: Some(in_files), held_back: waiting };
     Ok(!settings.pending_restart().is_empty())
 }
 
@@ -114,9 +112,6 @@ pub fn check_service(id: NodeId) -> Result<(), JobError> {
     struct Row {
         part: String,
         error: String,
-    }
-    if !value_of::<bool>(id, "to_regproc('biha.check_service') IS NOT NULL")? {
-        return Ok(());
     }
     let (excused, failures) =
         (service_test::failures(), ask::<Row>(id, &["SELECT part, error FROM biha.check_service()"])?);

@@ -7,7 +7,7 @@ use biha_core::Lsn;
 use biha_health::backups::{Lost, SlotFate};
 use pgrx::warning;
 
-use crate::agent::owed_wal::DownloadResult;
+use crate::agent::download_result::DownloadResult;
 use crate::board::{self, Status};
 use crate::pg::slots::{self, SlotState};
 use crate::pg::{recovery, xlog};

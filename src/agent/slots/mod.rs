@@ -22,7 +22,7 @@ use self::kept_physical::KeptPhysicalSlots;
 use self::losses::SlotLosses;
 use self::members::MemberSlots;
 use self::running_copies::RunningCopies;
-use super::owed_wal::DownloadResult;
+use super::download_result::DownloadResult;
 use crate::board::Status;
 use crate::pg::recovery;
 

@@ -203,9 +203,9 @@ impl Source<'_> {
         self.value(TIMELINE).ok()
     }
 
-    /// Fails if the server cannot read all that pg_basebackup is to copy. A server with biha 0.1.0 does not tell.
+    /// Fails if the server cannot read all that pg_basebackup is to copy.
     pub fn check_readable(&self) -> Result<(), Failure> {
-        let files: String = self.value("coalesce(current_setting('biha.unreadable_files', true), '')")?;
+        let files: String = self.value("current_setting('biha.unreadable_files')")?;
         if files.is_empty() { Ok(()) } else { Err(Failure::Failed(unreadable(&files))) }
     }
 

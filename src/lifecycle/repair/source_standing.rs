@@ -3,7 +3,7 @@
 //! The core asks the same question, but a node that has just returned may not have received the record of doubts yet, and some repairs
 //! begin without a controller.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use biha_core::{NodeId, RepairFailure, Standing, why_not_overwritten};
@@ -17,29 +17,23 @@ use crate::settings::guc;
 const DECISION_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Releases before 0.6.0 have only the second of these settings, and those before 0.5.0 have neither.
+/// The function is missing while a cluster of an old release awaits `ALTER EXTENSION biha UPDATE`.
 const STANDINGS: &str = "SELECT current_setting('biha.id')::int AS node, \
-    coalesce(nullif(current_setting('biha.data_standings', true), ''), '{}')::json AS names, \
-    coalesce(nullif(current_setting('biha.unverified_nodes', true), ''), '[]')::json AS unverified, \
-    current_setting('biha.data_standings', true) IS NOT NULL AND EXISTS (SELECT FROM pg_proc WHERE proname = 'verify_step') AS checks_history";
+    coalesce(nullif(current_setting('biha.data_standings'), ''), '{}')::json AS names, \
+    EXISTS (SELECT FROM pg_proc WHERE proname = 'verify_step') AS checks_history";
 
 /// What a server knows of the members' data.
 #[derive(Deserialize)]
 pub struct Standings {
     node: NodeId,
     names: BTreeMap<String, String>,
-    unverified: BTreeSet<NodeId>,
     /// The server can answer the requests of [`super::source_history`].
     checks_history: bool,
 }
 
 impl Standings {
     pub fn of(&self, id: NodeId) -> Standing {
-        match self.names.get(&id.to_string()) {
-            Some(name) => Standing::named(name),
-            None if self.unverified.contains(&id) => Standing::Pending,
-            None => Standing::Trusted,
-        }
+        self.names.get(&id.to_string()).map_or(Standing::Trusted, |name| Standing::named(name))
     }
 
     /// Whether a repair checks the source's history. The claims of a node that is known to be wrong do not count.

@@ -22,13 +22,10 @@ use pgrx::{IntoDatum, pg_guard, pg_sys};
 use super::throttle;
 use crate::pg::{recovery, settings, walreceiver, xlog};
 
-/// The `application_name` of a rewind that wants to see the database's files only. A rewind by biha 0.1.0 has another
-/// one and sees all files: it removes from its own data directory what its source does not have, and would fail where
-/// it cannot.
+/// The `application_name` of a rewind that wants to see the database's files only.
 pub const APPLICATION_NAME: &str = "biha_rewind_data";
 
-/// In this setting a rewind gives the number of the first WAL segment that it needs, as segments' names have it. It has no name of
-/// biha's own, because servers with an older version would refuse that.
+/// In this setting a rewind gives the number of the first WAL segment that it needs, as segments' names have it.
 const WAL_FROM: &CStr = c"biha_rewind.wal_from";
 
 /// In this one it gives how many kB a second it may be sent.

@@ -52,7 +52,7 @@ fn is_within_bound(end: Lsn) -> bool {
     }
     // The rule may be replaced at any moment. The core then brings only the WAL up to that moment to the new standbys, so the former
     // ones must not vouch for more.
-    let limit = xact::flushed();
+    let limit = xlog::flushed();
     let Some(rule) = max_loss::rule() else { return !is_wanted() };
     board::commits().replicated_end.fetch_max(replicated(&rule).min(limit).0, SeqCst);
     max_loss::renew(end);

@@ -213,7 +213,6 @@ fn subject(target: Target) -> &'static str {
         Target::File(_) => "the file",
         Target::Blocks(_) => "the page",
         Target::Sequence(..) => "the sequence's value",
-        Target::MapBits(_) => "the page's entry in the visibility map",
         Target::RelationMap(_) => "the file pg_filenode.map",
         Target::Transactions => "the status (committed, prepared or neither)",
     }

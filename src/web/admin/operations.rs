@@ -48,12 +48,7 @@ pub async fn hand_over(client: &Client, seen: &Snapshot, fields: &Fields, kind: 
         return Err(precondition_failed("the candidate is the leader already"));
     }
     if let Some(time) = time {
-        // The SQL objects are older than the library until ALTER EXTENSION.
-        let is_updated = client
-            .query_one("SELECT to_regproc('biha.schedule_switchover_from') IS NOT NULL", &[])
-            .await?
-            .try_get(0)?;
-        let sql = match status.leader.filter(|_| is_updated) {
+        let sql = match status.leader {
             Some(leader) => {
                 format!("SELECT biha.schedule_switchover_from({leader}, $1::text::timestamptz, $2)")
             }

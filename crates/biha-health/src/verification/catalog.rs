@@ -55,7 +55,7 @@ pub struct Relation {
     pub storage: Option<Storage>,
     /// Its indexes, TOAST table, partitions and inheritance children.
     pub parts: Vec<u32>,
-    /// The increment of a sequence. Version 0.5.0 does not report it.
+    /// The increment of a sequence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub increment: Option<i64>,
     /// Versions before 0.7.0 do not report this.

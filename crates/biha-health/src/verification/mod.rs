@@ -14,9 +14,7 @@ use crate::backups::RehearsalResult;
 
 /// The usual size of a page, for the estimates of [`Item::bytes`].
 const PAGE_BYTES: u64 = 8192;
-/// The newest digests that this version computes. A comparison uses the newest that all of its nodes have. Revision 1 adds the values of
-/// sequences, the updaters in multixacts, and fields of index pages that their masks clear. Revision 2 omits the entries of BRIN's range
-/// maps, which each node checks locally.
+/// The kind of digests that this version computes. Nodes with a lower revision are not compared.
 pub const REVISION: u32 = 2;
 /// The most items in one request.
 pub const MAX_ITEMS: usize = 2048;
@@ -44,7 +42,7 @@ pub enum Request<Claims> {
     },
     /// Stores the result of a verification.
     Record(Summary),
-    /// Answer: the objections to the claims of a node that is about to be repaired. This and the next requests need 0.6.0.
+    /// Answer: the objections to the claims of a node that is about to be repaired.
     CheckHistory(Claims),
     /// Records that the answering node lacks data that this node has.
     Dispute { node: NodeId, detail: String },
@@ -78,10 +76,8 @@ pub enum Target {
     /// The existence of a relation's file.
     File(Storage),
     Blocks(Storage),
-    /// The blocks of a sequence with this increment, including its value. It needs revision 1.
+    /// The blocks of a sequence with this increment, including its value.
     Sequence(Storage, i64),
-    /// The bits of these blocks in the visibility map. Only nodes before version 0.7.0 ask for them.
-    MapBits(Storage),
     /// The file `pg_filenode.map` in the directory of this catalog.
     RelationMap(Storage),
     /// Whether each transaction is committed, prepared or neither.
@@ -94,7 +90,6 @@ impl Target {
             Target::File(storage)
             | Target::Blocks(storage)
             | Target::Sequence(storage, _)
-            | Target::MapBits(storage)
             | Target::RelationMap(storage) => Some(storage),
             Target::Transactions => None,
         }
@@ -137,9 +132,7 @@ impl Item {
     /// How much a node reads for this item.
     pub fn bytes(&self) -> u64 {
         match self.target {
-            Target::Blocks(_) | Target::Sequence(..) | Target::MapBits(_) => {
-                u64::from(self.count) * PAGE_BYTES
-            }
+            Target::Blocks(_) | Target::Sequence(..) => u64::from(self.count) * PAGE_BYTES,
             Target::Transactions => u64::from(self.count / 4),
             Target::File(_) | Target::RelationMap(_) => 0,
         }

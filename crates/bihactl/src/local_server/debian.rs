@@ -8,10 +8,7 @@ use std::sync::LazyLock;
 use anyhow::{Context, Result};
 use biha_pgdata::paths;
 
-use super::user_objects;
 use crate::conf::setting;
-use crate::datadir::{Content, DataDir, State, control};
-use crate::tools::Tools;
 use crate::undo::Undo;
 use crate::{files, hint, ui};
 
@@ -144,17 +141,6 @@ pub fn config_file(pgdata: &Path) -> PathBuf {
 fn started_with_its_own(pgdata: &Path) -> bool {
     fs::read(pgdata.join("postmaster.opts"))
         .is_ok_and(|options| !String::from_utf8_lossy(&options).contains("config_file="))
-}
-
-/// Is this a stopped cluster of Debian's packages that contains no user-defined object?
-pub fn is_unused(dir: &DataDir, tools: &Tools) -> Result<bool> {
-    let new = matches!(dir.content, Content::Cluster(_)) && dir.running.is_none();
-    let plain = !(dir.biha || dir.standby || dir.recovery || dir.tablespaces);
-    if !new || !plain || DebianCluster::of(&dir.path).is_none() {
-        return Ok(false);
-    }
-    let control = control(tools, &dir.path)?;
-    Ok(control.state == State::ShutDown && user_objects::are_absent(tools, &dir.path, control.next_oid)?)
 }
 
 /// Moves an unused data directory out of the way of a new one. The old directory is saved in case it is needed.

@@ -10,6 +10,8 @@ mod setting_values;
 pub mod temporary;
 mod user_objects;
 
+pub use user_objects::is_unused_debian_cluster;
+
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};

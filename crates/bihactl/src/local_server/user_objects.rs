@@ -7,7 +7,9 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
+use super::debian::DebianCluster;
 use super::temporary::single_user;
+use crate::datadir::{Content, DataDir, State, control};
 use crate::files::{self, BrokenLinks};
 use crate::tools::{Failed, Tools};
 
@@ -18,11 +20,22 @@ const DATABASES: [&str; 2] = ["postgres", "template1"];
 /// A new cluster has about 25 MB of catalogs. Much larger ones hold large objects or other user data, and are not worth copying.
 const MAX_CATALOG_BYTES: u64 = 128 << 20;
 
+/// Is this a stopped cluster of Debian's packages that contains no user-defined object?
+pub fn is_unused_debian_cluster(dir: &DataDir, tools: &Tools) -> Result<bool> {
+    let new = matches!(dir.content, Content::Cluster(_)) && dir.running.is_none();
+    let plain = !(dir.biha || dir.standby || dir.recovery || dir.tablespaces);
+    if !new || !plain || DebianCluster::of(&dir.path).is_none() {
+        return Ok(false);
+    }
+    let control = control(tools, &dir.path)?;
+    Ok(control.state == State::ShutDown && are_absent(tools, &dir.path, control.next_oid)?)
+}
+
 /// Is the cluster, which was shut down cleanly, free of user-defined objects? Its data directory is only read.
 ///
 /// The OID counter alone proves that only for the first minute: autovacuum then analyzes the catalogs, and each value that it stores
 /// in the TOAST table of `pg_statistic` takes an OID.
-pub fn are_absent(tools: &Tools, pgdata: &Path, next_oid: u32) -> Result<bool> {
+fn are_absent(tools: &Tools, pgdata: &Path, next_oid: u32) -> Result<bool> {
     if next_oid < FIRST_USER_OID {
         return Ok(true);
     }

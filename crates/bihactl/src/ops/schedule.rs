@@ -1,6 +1,6 @@
 //! The options `--at` and `--cancel` of `bihactl switchover` and `bihactl restart`.
 
-use anyhow::{Error, Result};
+use anyhow::Result;
 use biha_core::{Operation, Task};
 use clap::Args;
 use tokio_postgres::error::SqlState;
@@ -71,7 +71,7 @@ fn schedule(connect: &Connect, task: Task, time: &str) -> Result<()> {
             &[&wanted.at_iso, &if_pending, &node],
         ),
     };
-    answer.map_err(|error| explain(&error))?;
+    answer.map_err(|error| refused(describe(&error)))?;
     report::set("scheduled", wanted.json());
     ui::result(&format!(
         "{}, in {}. To cancel it: {}",
@@ -88,7 +88,7 @@ fn cancel(connect: &Connect, operation: Operation) -> Result<()> {
     if answer.as_ref().map_or_else(is_in_doubt, |row| row.get(0)) {
         report::record_change();
     }
-    ui::result(&match answer.map_err(|error| explain(&error))?.get(0) {
+    ui::result(&match answer.map_err(|error| refused(describe(&error)))?.get(0) {
         true => format!("the scheduled {name} was canceled"),
         false => format!("no {name} is scheduled"),
     });
@@ -98,14 +98,4 @@ fn cancel(connect: &Connect, operation: Operation) -> Result<()> {
 /// May the change have been made in spite of this error?
 fn is_in_doubt(error: &SqlError) -> bool {
     is_loss(error) || error.code().is_none_or(|code| *code == SqlState::QUERY_CANCELED)
-}
-
-fn explain(error: &SqlError) -> Error {
-    if error.code() == Some(&SqlState::UNDEFINED_FUNCTION) {
-        return refused("this cluster's biha cannot schedule operations").hint(
-            "Update biha on every node and restart them, then on the \
-             leader, in database biha_db: ALTER EXTENSION biha UPDATE",
-        );
-    }
-    refused(describe(error))
 }

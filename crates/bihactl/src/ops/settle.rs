@@ -26,8 +26,7 @@ SELECT (SELECT jsonb_agg(to_jsonb(c) - 'lossless' - 'lossless_why' ORDER BY c.id
        coalesce(current_setting('biha.looks_read_only', true), '') = 'on',
        EXISTS (SELECT FROM pg_stat_wal_receiver),
        ARRAY(SELECT application_name::text FROM pg_stat_replication
-             WHERE coalesce(state, 'streaming') = 'streaming' AND application_name IS NOT NULL),
-       to_regprocedure('biha.kept_slots()') IS NOT NULL";
+             WHERE coalesce(state, 'streaming') = 'streaming' AND application_name IS NOT NULL)";
 
 const READY_SLOTS: &str = "SELECT ARRAY(SELECT name FROM biha.kept_slots() WHERE ready)";
 
@@ -79,7 +78,6 @@ impl Server {
         let (view, _) = read_view(client)?;
         let row = client.query_one(SERVER, &[])?;
         let slots = match leader {
-            _ if !row.get::<_, bool>(5) => Vec::new(),
             None => client.query_one(READY_SLOTS, &[])?.get(0),
             Some(leader) => client.query_one(UNREADY_SLOTS, &[&leader.slots])?.get(0),
         };
@@ -165,7 +163,7 @@ impl Poller<'_> {
         unmet.extend(idle.map(|(id, _)| format!("node {id} is not streaming")));
         if unmet.is_empty() {
             // A follower that gets no WAL from the leader streams from another follower, and cannot take over.
-            let problems = self.query(Some(leader_node), |client| health::listed(client, view))?;
+            let problems = self.query(Some(leader_node), health::listed)?;
             let stalled = problems.into_iter().filter(|problem| problem.is(Code::NotStreaming));
             unmet.extend(stalled.map(|problem| problem.detail));
         }

@@ -315,8 +315,7 @@ SELECT c.id::int, c.host::text, c.port::int, c.biha_port::int, c.mode::text, c.j
        ARRAY(SELECT json_object_keys(nullif(current_setting('biha.given_up_nodes', true), '')::json)::int),
        coalesce(current_setting('biha.sync_sites_behind', true), '') = 'on',
        coalesce(current_setting('biha.encryption', true), '') = 'require',
-       coalesce(nullif(current_setting('biha.data_standings', true), '')::json ->> c.id::text,
-                CASE WHEN nullif(current_setting('biha.unverified_nodes', true), '')::jsonb @> to_jsonb(c.id) THEN 'pending' END, 'trusted'),
+       coalesce(nullif(current_setting('biha.data_standings', true), '')::json ->> c.id::text, 'trusted'),
        coalesce(current_setting('biha.backup_state', true), '') AS backup_state, c.sync_standbys_min::int
 FROM biha.config() c
      LEFT JOIN biha.status_v s ON s.id = c.id
@@ -328,12 +327,10 @@ SELECT application_name::text, pg_wal_lsn_diff(now, flush_lsn)::bigint, pg_wal_l
 FROM pg_stat_replication, pg_current_wal_lsn() now
 WHERE starts_with(application_name, 'biha_node_') AND state = 'streaming'";
 
-/// Servers of older versions have no such setting.
 const ROUND_TRIPS: &str = "\
 SELECT key::int, value::bigint FROM json_each_text(nullif(current_setting('biha.round_trips', true), '')::json)";
 
-/// Which members receive WAL from another one than the leader, from which, and how much they lack. Only servers that have this setting
-/// are asked.
+/// Which members receive WAL from another one than the leader, from which, and how much they lack.
 const WAL_SOURCES: &str = "\
 SELECT key::int, value::int, lag_bytes::bigint
 FROM json_each_text(current_setting('biha.wal_sources')::json) JOIN biha.monitoring() ON id = key::int";
@@ -356,6 +353,7 @@ pub fn read_cluster(client: &mut Client, login: &Login) -> Result<ClusterView> {
 /// What the member behind `client` knows locally, and whether its server is a standby. If it is not, the view has the
 /// lags.
 pub fn read_view(client: &mut Client) -> Result<(ClusterView, bool)> {
+    super::version::require_supported(client)?;
     let mut view = read_members(client)?;
     view.missing_wal = read_missing_wal(client)?;
     view.durability = read_durability(client)?;
@@ -438,7 +436,7 @@ fn read_durability(client: &mut Client) -> Result<Option<Durability>> {
 }
 
 fn read_failover_time(client: &mut Client) -> Result<Option<FailoverTime>> {
-    if !super::health::is_supported(client)? {
+    if !can_call(client, "biha.failover_estimate()")? {
         return Ok(None);
     }
     let row = client.query_opt(
@@ -569,7 +567,6 @@ fn ask(node: &mut NodeView, login: &Login) -> Result<()> {
 
     node.sends =
         client.query(transfer::QUERY, &[])?.iter().filter_map(|row| Transfer::parse(row.get(0))).collect();
-    // Servers of older versions lack these settings.
     node.replay_waits_for =
         client.query_one("SELECT nullif(current_setting('biha.replay_waits_for', true), '')", &[])?.get(0);
     node.replaced_bytes =

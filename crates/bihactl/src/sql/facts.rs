@@ -15,7 +15,7 @@ use super::{Client, ClusterView, Configuration, READING, read_view};
 /// The event of a WAL check in `biha.history()` begins with this, and the result follows.
 pub const WAL_CHECK_EVENT: &str = "bihactl verify-wal: ";
 
-/// The answers of one server. Each question can fail independently: a user may lack a right, and an older cluster a function.
+/// The answers of one server. Each question can fail independently: a user may lack a right.
 #[derive(Clone, Debug)]
 pub struct ServerFacts {
     /// The cluster as this member sees it.
@@ -128,9 +128,9 @@ impl ServerFacts {
         let view = read_view(client).map(|(view, _)| view).map_err(|e| Diagnostic::new(root_cause(&e)));
         let in_recovery = one(client, "SELECT pg_is_in_recovery()", |row| row.try_get(0));
         let statistics = require_role(client, "pg_read_all_stats");
-        let health = view.clone().and_then(|view| {
-            check_health(client, &view, timeout).map_err(|e| Diagnostic::new(root_cause(&e)))
-        });
+        let health = view
+            .clone()
+            .and_then(|_| check_health(client, timeout).map_err(|e| Diagnostic::new(root_cause(&e))));
         ServerFacts {
             health,
             view,
@@ -154,7 +154,7 @@ impl ServerFacts {
             }),
             extensions: rows(client, EXTENSIONS, |row| row.try_get(0)).map(BTreeSet::from_iter),
             slots: slots(client),
-            archive_refusal: run_check(client, "biha.check_archive_command()", "biha.archive_refusal"),
+            archive_refusal: run_check(client, "biha.check_archive_command()"),
             timelines_left_out: one(client, TIMELINES_LEFT_OUT, |row| row.try_get(0)),
             wal_check: last_wal_check(client),
             missing_rights: missing_rights(client),
@@ -213,26 +213,24 @@ fn configuration_errors(client: &mut Client) -> Answer<Vec<String>> {
     if require_role(client, MANAGERS).is_err() {
         return Ok(marked);
     }
-    // A server without biha makes no trial start, and the earliest releases make none either.
-    let is_decisive = health::is_supported(client).unwrap_or(false);
-    match run_check(client, "biha.check_start()", "biha.start_errors") {
-        Ok(None) if is_decisive => Ok(Vec::new()),
+    match run_check(client, "biha.check_start()") {
+        Ok(None) if has_biha(client)? => Ok(Vec::new()),
         _ if !marked.is_empty() => Ok(marked),
         trial => trial.map(Vec::from_iter),
     }
 }
 
-/// Calls a function that starts a program on the server. Older releases have a setting for that, or nothing.
-fn run_check(client: &mut Client, function: &str, setting: &str) -> Answer<Option<String>> {
-    // A server without biha has the function, but none of the settings behind it.
-    let exists = format!(
-        "SELECT to_regprocedure('{function}') IS NOT NULL AND current_setting('biha.archive_behind', true) IS NOT NULL"
-    );
-    if one(client, &exists, |row| row.try_get(0))? {
-        return call(client, function, &format!("SELECT {function}"), |row| row.try_get(0)).and_then(first);
+/// A server without biha has the functions, but none of the settings behind them.
+fn has_biha(client: &mut Client) -> Answer<bool> {
+    one(client, "SELECT current_setting('biha.archive_behind', true) IS NOT NULL", |row| row.try_get(0))
+}
+
+/// Calls a function that starts a program on the server.
+fn run_check(client: &mut Client, function: &str) -> Answer<Option<String>> {
+    if !has_biha(client)? {
+        return Ok(None);
     }
-    require_role(client, MANAGERS)?;
-    one(client, &format!("SELECT nullif(current_setting('{setting}', true), '')"), |row| row.try_get(0))
+    call(client, function, &format!("SELECT {function}"), |row| row.try_get(0)).and_then(first)
 }
 
 fn require_role(client: &mut Client, role: &str) -> Answer<()> {
@@ -303,7 +301,6 @@ fn settings(rows: Vec<(String, String, bool)>) -> Settings {
 }
 
 fn slots(client: &mut Client) -> Answer<Vec<SlotFacts>> {
-    // A cluster that was not updated yet has no such function.
     let kept: Vec<String> =
         call(client, "biha.kept_slots()", KEPT_SLOTS, |row| row.try_get(0)).unwrap_or_default();
     rows(client, SLOTS, |row| {
@@ -318,15 +315,15 @@ fn slots(client: &mut Client) -> Answer<Vec<SlotFacts>> {
 }
 
 /// Tries a session in every database.
-fn check_health(client: &mut Client, view: &ClusterView, timeout: Duration) -> anyhow::Result<Health> {
+fn check_health(client: &mut Client, timeout: Duration) -> anyhow::Result<Health> {
     /// The server ends its checks at the first database that takes longer (`src/pg/database_check.rs`).
     const SECONDS_PER_DATABASE: u64 = 5;
     let count = "SELECT count(*) FROM pg_database WHERE NOT datistemplate AND datname <> 'biha_db'";
     let databases: i64 = client.query_one(count, &[])?.get(0);
     let allowance = Duration::from_secs(SECONDS_PER_DATABASE * databases.unsigned_abs());
     client.set_timeout(timeout + allowance)?;
-    let health = health::checked(client, view, u16::MAX)
-        .or_else(|_| Ok(Health { problems: health::listed(client, view)?, ..Health::default() }));
+    let health = health::checked(client, u16::MAX)
+        .or_else(|_| Ok(Health { problems: health::listed(client)?, ..Health::default() }));
     client.set_timeout(timeout)?;
     health
 }

@@ -20,6 +20,7 @@ mod scram_only;
 mod server_files;
 mod tls;
 pub mod verification;
+pub mod version;
 
 use tokio_postgres::error::SqlState;
 
@@ -39,7 +40,7 @@ pub use http::{HttpSetting, HttpSettings, read_http_settings};
 pub use login::{CLOSED_STANDBY, Login, MEMBER_USER, NoAnswer, Refusal, os_user};
 pub use lossy_text::LossyText;
 pub use objects::*;
-pub use optional::Answer;
+pub use optional::{Answer, can_call};
 pub use rotation::read_rotation;
 pub use schedule::Scheduled;
 pub use server_files::{RuleLine, ServerFiles};

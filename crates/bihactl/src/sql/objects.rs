@@ -82,6 +82,8 @@ pub fn create_objects(objects: &Objects<'_>, created: &mut Created) -> Result<()
     }
     let mut biha_db = superuser_session(&at(objects.login, DATABASE))?;
     run(&mut biha_db, "CREATE EXTENSION IF NOT EXISTS biha")?;
+    // A backup has the objects of the version with which it was made.
+    run(&mut biha_db, "ALTER EXTENSION biha UPDATE")?;
     for function in READING {
         let grant = format!("GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO \"BIHA_REPLICATION_ROLE\"");
         run(&mut biha_db, &grant)?;

@@ -1,10 +1,10 @@
-//! Queries that an older server, or a role with few rights, may be unable to answer.
+//! Queries that a role with few privileges may be unable to answer.
 
 use anyhow::Result;
 use biha_core::{Diagnostic, failure};
 use tokio_postgres::{Error, Row};
 
-use super::{Client, SqlError, describe};
+use super::{Client, SqlError, describe, server_error};
 
 /// An answer, or why there is none.
 pub type Answer<T> = Result<T, Diagnostic>;
@@ -22,7 +22,7 @@ pub(super) fn one<T>(client: &mut Client, query: &str, read: impl Fn(&Row) -> Re
     rows(client, query, read).and_then(first)
 }
 
-/// The rows of a query that needs this function. It is not sent if the function is missing or the user may not call it, so
+/// The rows of a query that needs this function. It is not sent if the user may not call the function, so
 /// that the server's log has no error that needs no fix.
 pub(super) fn call<T>(
     client: &mut Client,
@@ -30,16 +30,12 @@ pub(super) fn call<T>(
     query: &str,
     read: impl Fn(&Row) -> Result<T, Error>,
 ) -> Answer<Vec<T>> {
-    let may_call = format!("SELECT has_function_privilege(to_regprocedure('{function}'), 'EXECUTE')");
-    match one(client, &may_call, |row| row.try_get(0))? {
-        Some(true) => rows(client, query, read),
-        Some(false) => Err(failure!(
+    if !can_call(client, function).map_err(|error| first_line(&error.to_string()))? {
+        return Err(failure!(
             "this user may not call {function}. Use -D on a member's machine, or a member of BIHA_CLUSTER_MANAGEMENT_ROLE"
-        )),
-        None => Err(failure!(
-            "the cluster has no {function} yet. In biha_db on the leader: ALTER EXTENSION biha UPDATE"
-        )),
+        ));
     }
+    rows(client, query, read)
 }
 
 pub(super) fn why(error: &SqlError) -> String {
@@ -51,10 +47,10 @@ pub(super) fn first_line(text: &str) -> String {
     text.lines().next().unwrap_or_default().to_owned()
 }
 
-/// Does this server have the function, and may this role call it? Servers of older versions lack some.
-pub(super) fn can_call(client: &mut Client, signature: &str) -> Result<bool> {
+/// Whether this role may call the function.
+pub fn can_call(client: &mut Client, signature: &str) -> Result<bool> {
     let sql = "SELECT coalesce(has_function_privilege(to_regprocedure($1), 'EXECUTE'), false)";
-    Ok(client.query_one(sql, &[&signature])?.get(0))
+    Ok(client.query_one(sql, &[&signature]).map_err(|error| server_error(&error))?.get(0))
 }
 
 pub(super) fn first<T>(mut rows: Vec<T>) -> Answer<T> {

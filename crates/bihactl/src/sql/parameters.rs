@@ -28,17 +28,6 @@ pub struct Version {
     pub parameters: Parameters,
 }
 
-/// Fails if the cluster's SQL objects are too old.
-pub fn require_support(client: &mut Client) -> Result<()> {
-    match client.query_one("SELECT to_regclass('biha.parameter_versions') IS NOT NULL", &[])?.get(0) {
-        true => Ok(()),
-        false => Err(refused("this cluster does not support cluster parameters yet").hint(
-            "Update biha on every node and restart them, then on \
-             the leader, in database biha_db: ALTER EXTENSION biha UPDATE",
-        )),
-    }
-}
-
 pub fn current(client: &mut Client) -> Result<Version> {
     let row = client.query_opt(&format!("{VERSIONS} ORDER BY version DESC LIMIT 1"), &[]).map_err(explain)?;
     Ok(row.as_ref().map(version).transpose()?.unwrap_or_default())

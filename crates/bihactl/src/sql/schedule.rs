@@ -26,7 +26,7 @@ pub struct Scheduled {
 }
 
 impl Scheduled {
-    /// What the member behind `client` knows. Nothing is scheduled on servers of earlier versions.
+    /// What the member behind `client` knows. The list is empty for a role that may not read it.
     pub fn read(client: &mut Client) -> Result<Vec<Scheduled>> {
         if !can_call(client, "biha.scheduled()")? {
             return Ok(Vec::new());

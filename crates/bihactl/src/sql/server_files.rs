@@ -7,9 +7,6 @@ use biha_pgdata::paths;
 use super::lossy_text::LossyText;
 use super::{Client, SqlError};
 
-/// The SQL objects are replicated, so a server with an older library may have a function that it cannot run.
-const IS_SUPPORTED: &str = "SELECT to_regprocedure('biha.client_rule_lines()') IS NOT NULL \
-                            AND EXISTS (SELECT FROM pg_settings WHERE name = 'biha.parameters_version')";
 /// The files need not have the database's encoding, so the server must not convert their text.
 const WITHOUT_CONVERSION: &str =
     "SELECT set_config('client_encoding', current_setting('server_encoding'), false)";
@@ -40,10 +37,6 @@ pub struct ServerFiles {
 }
 
 impl ServerFiles {
-    pub fn can_be_read(client: &mut Client) -> Result<bool, SqlError> {
-        Ok(client.query_one(IS_SUPPORTED, &[])?.try_get(0)?)
-    }
-
     /// The content of a file in the server's data directory; empty if the file does not exist.
     pub fn content(client: &mut Client, file: &str) -> Result<Vec<u8>, SqlError> {
         let sql = "SELECT coalesce(pg_read_binary_file($1, 0, 100000000, true), '')";

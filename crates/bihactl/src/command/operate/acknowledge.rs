@@ -5,15 +5,9 @@ use clap::Args;
 
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
-use crate::outcome::{Advice, refused};
-use crate::sql::{Client, describe, health};
+use crate::outcome::refused;
+use crate::sql::{Client, describe, version};
 use crate::{report, ui};
-
-/// The SQL objects are replicated, so a server with an older library may have a function that it cannot run. The field came with that
-/// function.
-const HAS_SUBJECTS: &str = "\
-SELECT to_regprocedure('biha.acknowledge(text)') IS NOT NULL
-       AND coalesce(nullif(current_setting('biha.backup_state', true), '')::jsonb ? 'absence_acknowledged', false)";
 
 /// Selects the open task of a major upgrade whose problem has the subject `$1`.
 const OPEN_TASK: &str = "done_at IS NULL AND major_version || '/' || name = $1";
@@ -38,28 +32,13 @@ pub struct Acknowledge {
 pub fn run(args: &Acknowledge) -> Result<()> {
     let login = connect::login(&args.connect)?;
     let mut client = login.connect().map_err(|error| connect::explain(&args.connect, error))?;
-    if !health::is_supported(&mut client)? {
-        return Err(refused("this user cannot call biha.problems() on this server").hint(
-            "Use -D on a member's machine. After an upgrade of biha, in \
-             biha_db on the leader: ALTER EXTENSION biha UPDATE",
-        ));
-    }
+    version::require_supported(&mut client)?;
     if let Some(subject) = &args.subject
         && is_open_task(&mut client, subject)?
     {
         return end_task(&mut connect::leader(&args.connect, &login)?.0, subject);
     }
-    let has_subjects: bool = client.query_one(HAS_SUBJECTS, &[])?.get(0);
-    let rows = match &args.subject {
-        _ if has_subjects => client.query("SELECT detail FROM biha.acknowledge($1)", &[&args.subject]),
-        None => client.query("SELECT detail FROM biha.acknowledge_lost_commits()", &[]),
-        Some(_) => {
-            return Err(refused("this server cannot acknowledge a single subject").hint(
-                "Upgrade biha on all nodes. Then, in biha_db on the leader: ALTER \
-                 EXTENSION biha UPDATE",
-            ));
-        }
-    };
+    let rows = client.query("SELECT detail FROM biha.acknowledge($1)", &[&args.subject]);
     let rows = rows.map_err(|error| refused(describe(&error)))?;
     for row in &rows {
         report::record_change();
@@ -79,7 +58,7 @@ pub fn run(args: &Acknowledge) -> Result<()> {
 }
 
 fn is_open_task(client: &mut Client, subject: &str) -> Result<bool> {
-    let can_read = "SELECT coalesce(has_table_privilege(to_regclass('biha.upgrade_tasks'), 'SELECT'), false)";
+    let can_read = "SELECT has_table_privilege('biha.upgrade_tasks', 'SELECT')";
     if !client.query_one(can_read, &[])?.get::<_, bool>(0) {
         return Ok(false);
     }

@@ -11,7 +11,7 @@ use tokio_postgres::error::SqlState;
 use crate::connect::{self, Connect};
 use crate::outcome::{Advice, refused};
 use crate::parse::OnOff;
-use crate::sql::{Client, SqlError, describe};
+use crate::sql::{Client, SqlError, describe, version};
 use crate::{hint, report, ui};
 
 /// The server waits for each member in turn, and limits each wait itself.
@@ -39,6 +39,7 @@ pub struct Encryption {
 pub fn run(args: &Encryption) -> Result<()> {
     let login = connect::login(&args.connect)?;
     let mut client = login.connect().map_err(|e| connect::explain(&args.connect, e))?;
+    version::require_supported(&mut client)?;
     client.set_timeout(CHANGE_TIMEOUT)?;
     let before = state(&mut client)?;
     let (sender, warnings) = mpsc::channel();
@@ -57,12 +58,6 @@ pub fn run(args: &Encryption) -> Result<()> {
     match called {
         Ok(_) => {}
         Err(SqlError::Interrupted) => bail!("interrupted: repeat the command to complete the change"),
-        Err(e) if e.code() == Some(&SqlState::UNDEFINED_FUNCTION) => {
-            return Err(refused("this cluster does not have the function biha.set_encryption()").hint(
-                "Update biha on every node and restart them, \
-                 then on the leader, in database biha_db: ALTER EXTENSION biha UPDATE",
-            ));
-        }
         Err(e) => return Err(refused(describe(&e))),
     }
     let after = after?;
@@ -85,7 +80,6 @@ pub fn run(args: &Encryption) -> Result<()> {
     Ok(())
 }
 
-/// `biha.encryption`, which servers before 0.4.0 lack.
 fn state(client: &mut Client) -> Result<String> {
     Ok(client.query_one("SELECT coalesce(current_setting('biha.encryption', true), 'off')", &[])?.get(0))
 }

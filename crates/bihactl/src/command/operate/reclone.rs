@@ -9,7 +9,7 @@ use crate::connect::{self, Connect};
 use crate::hint::bihactl;
 use crate::ops::member;
 use crate::outcome::{Advice, refused};
-use crate::sql::is_loss;
+use crate::sql::{describe, is_loss};
 use crate::{interrupt, prompt, report, ui};
 
 /// How long the server may take to begin its shutdown, which a trial start precedes.
@@ -49,7 +49,7 @@ pub fn run(args: &Reclone) -> Result<()> {
     }
     match client.change("SELECT biha.reclone_follower()", &[]) {
         Err(error) if !is_loss(&error) => {
-            return Err(refused(format!("node {id}: {}", member::describe_call(&error))));
+            return Err(refused(format!("node {id}: {}", describe(&error))));
         }
         _ => {}
     }

@@ -6,7 +6,7 @@ use clap::Args;
 use crate::connect::{self, Connect};
 use crate::ops::member;
 use crate::outcome::refused;
-use crate::sql::{Login, NodeView};
+use crate::sql::{Login, NodeView, describe};
 use crate::{interrupt, report, ui};
 
 /// Reload the configuration files of all nodes.
@@ -46,6 +46,6 @@ pub fn run(args: &Reload) -> Result<()> {
 
 fn reload(login: &Login, node: &NodeView) -> Result<()> {
     let mut client = login.at(&node.host, node.port).connect()?;
-    client.change("SELECT biha.reload()", &[]).map_err(|error| anyhow!(member::describe_call(&error)))?;
+    client.change("SELECT biha.reload()", &[]).map_err(|error| anyhow!(describe(&error)))?;
     Ok(())
 }

@@ -137,10 +137,7 @@ fn ask(login: &Login, node: &NodeView, scan: bool) -> Result<Vec<(Page, String)>
         client.set_timeout(SCAN_TIMEOUT).map_err(|e| describe(&e))?;
         client.show_progress_of(node.id).map_err(|e| describe(&e))?;
     }
-    let rows = client.query(FIND, &[&scan]).map_err(|e| match e.code() {
-        Some(&SqlState::UNDEFINED_FUNCTION) => Diagnostic::new("its biha is older than 0.3.0, or the extension was not updated").hint("Install this version on all nodes, and run \"ALTER EXTENSION biha UPDATE\" in biha_db on the leader."),
-        _ => describe(&e).into(),
-    })?;
+    let rows = client.query(FIND, &[&scan]).map_err(|e| describe(&e))?;
     Ok(rows.iter().map(|row| ((row.get(0), row.get(1)), row.get(2))).collect())
 }
 

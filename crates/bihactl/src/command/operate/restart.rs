@@ -14,7 +14,7 @@ use crate::ops::schedule::When;
 use crate::ops::switchover;
 use crate::outcome::{Advice, refused};
 use crate::sql::{
-    Client, ClusterView, Configuration, Login, NodeView, Scheduled, SqlError, describe, health, is_loss,
+    Client, ClusterView, Configuration, Login, NodeView, Scheduled, SqlError, can_call, describe, is_loss,
     require_leader,
 };
 use crate::{interrupt, render, report, ui};
@@ -96,6 +96,10 @@ pub fn run(args: &Restart) -> Result<()> {
             return Ok(());
         }
     }
+    if view.nodes.len() == 1 {
+        return Err(refused("the cluster has one node only, which cannot be restarted without downtime")
+            .hint("Restart its server as usual, with pg_ctl or systemctl."));
+    }
     if !args.allow_pause {
         for pause in check_writes_continue(&view, &followers)? {
             ui::warn(&pause, "That takes a few seconds. --allow-pause omits this warning.");
@@ -123,22 +127,11 @@ pub fn run(args: &Restart) -> Result<()> {
         }
         return Ok(());
     }
-    for (done, node) in followers.iter().enumerate() {
-        match rolling.restart(leader(&view)?, node)? {
-            Restarted::Yes => {}
-            // All members have the same SQL objects, so if they are too old, the first member already says so.
-            Restarted::NotKnown if args.rolling && done == 0 => return rolling.lead_in_turn(&view),
-            Restarted::NotKnown => {
-                return Err(refused(format!(
-                    "the cluster's biha is too old to restart node {} from here",
-                    node.id
-                ))
-                .hint("Restart it on its machine."));
-            }
-        }
+    for node in &followers {
+        rolling.restart(leader(&view)?, node)?;
     }
     if switches_over {
-        rolling.switch_over(None)?;
+        rolling.switch_over()?;
     }
     if let Some(id) = args.id {
         ui::result(&format!("node {id} was restarted, and follows its leader"));
@@ -192,18 +185,11 @@ fn followers(view: &ClusterView, id: Option<u32>) -> Result<Vec<&NodeView>> {
              A single follower is restarted with --id.",
         ));
     }
-    if others().next().is_none() {
-        return Err(refused("the cluster has one node only, which cannot be restarted without downtime")
-            .hint(
-                "Restart \
-             its server as usual, with pg_ctl or systemctl.",
-            ));
-    }
     Ok(others().collect())
 }
 
-/// Would the leader continue to accept writes while any one of these nodes is down? A pause that version 0.4.0 did not refuse is
-/// returned as a warning.
+/// Would the leader continue to accept writes while any one of these nodes is down? A pause for a site or for a voting standby
+/// is returned as a warning.
 fn check_writes_continue(view: &ClusterView, followers: &[&NodeView]) -> Result<Vec<String>> {
     let count = |number: i32| usize::try_from(number).unwrap_or(0);
     let needs = WriteNeeds {
@@ -238,13 +224,6 @@ fn check_writes_continue(view: &ClusterView, followers: &[&NodeView]) -> Result<
     Ok(warnings)
 }
 
-/// What came of the request to restart a follower.
-enum Restarted {
-    Yes,
-    /// The extension's SQL objects are those of version 0.1.0.
-    NotKnown,
-}
-
 /// One life of a server.
 #[derive(Debug, PartialEq)]
 struct Server {
@@ -272,11 +251,11 @@ impl Rolling<'_> {
         Ok(Server { started: row.get(0), version: row.get(1), failures: BTreeMap::new() })
     }
 
-    /// As [`Rolling::server`], with the service test. Servers of earlier releases have no such test.
+    /// As [`Rolling::server`], with the service test. A referee of 0.7.0 may lack that function until it has been restarted.
     fn tested_server(&self, node: &NodeView) -> Result<Server> {
         let mut client = self.connect(node)?;
         client.set_timeout(SERVICE_TIMEOUT)?;
-        let rows = if health::is_supported(&mut client)? {
+        let rows = if can_call(&mut client, "biha.check_service()")? {
             client.query("SELECT part, error FROM biha.check_service()", &[])?
         } else {
             Vec::new()
@@ -334,7 +313,7 @@ impl Rolling<'_> {
         Ok(pending)
     }
 
-    /// Refuses a restart from which this server would not come back. Servers of earlier versions cannot tell.
+    /// Refuses a restart from which this server would not come back.
     fn check_start(&self, node: &NodeView) -> Result<()> {
         let sql = "SELECT CASE WHEN pg_has_role('pg_read_all_settings', 'USAGE') AND pg_has_role('BIHA_CLUSTER_MANAGEMENT_ROLE', 'USAGE') \
                           THEN nullif(current_setting('biha.start_errors', true), '') END";
@@ -347,12 +326,9 @@ impl Rolling<'_> {
     }
 
     /// Restarts a follower, and waits until it has everything that the leader had written when it came back.
-    fn restart(&self, leader: &NodeView, node: &NodeView) -> Result<Restarted> {
+    fn restart(&self, leader: &NodeView, node: &NodeView) -> Result<()> {
         let before = self.tested_server(node)?;
         let mut client = self.connect(node)?;
-        if client.query_one("SELECT to_regprocedure('biha.restart()') IS NULL", &[])?.get(0) {
-            return Ok(Restarted::NotKnown);
-        }
         ui::say(&format!("node {}: restarting", node.id));
         match client.change("SELECT biha.restart()", &[]) {
             Ok(_) => {}
@@ -362,8 +338,7 @@ impl Rolling<'_> {
             }
             Err(e) => return Err(refused(format!("node {}: {}", node.id, describe(&e)))),
         }
-        self.wait_until_it_follows(leader, node, &before)?;
-        Ok(Restarted::Yes)
+        self.wait_until_it_follows(leader, node, &before)
     }
 
     fn wait_until_it_follows(&self, leader: &NodeView, node: &NodeView, before: &Server) -> Result<()> {
@@ -439,17 +414,17 @@ impl Rolling<'_> {
     }
 
     /// Makes another node the leader, which restarts the old one in place, and waits until that follows.
-    fn switch_over(&self, to: Option<u32>) -> Result<()> {
+    fn switch_over(&self) -> Result<()> {
         let start = Instant::now();
         let (mut client, view) = loop {
             let found = require_leader(self.login)?;
-            if switchover::target(&found.1, to).is_ok() || start.elapsed() >= STATE_TIMEOUT {
+            if switchover::target(&found.1, None).is_ok() || start.elapsed() >= STATE_TIMEOUT {
                 break found;
             }
             interrupt::pause(POLL_INTERVAL)?;
         };
         let old = leader(&view)?;
-        let Some(target) = switchover::target(&view, to)? else { return Ok(()) };
+        let Some(target) = switchover::target(&view, None)? else { return Ok(()) };
         let before = self.tested_server(old)?;
         ui::say(&format!("switching over from node {} to node {}", old.id, target.id));
         let start = Instant::now();
@@ -457,30 +432,6 @@ impl Rolling<'_> {
         let ms = start.elapsed().as_secs_f64() * 1000.0;
         ui::say(&format!("node {}: the leader, accepts writes after {}", target.id, render::time(ms)));
         self.wait_until_it_follows(target, old, &before)
-    }
-
-    /// Version 0.1.0 restarts a node only when it ceases to lead. So each node leads once, and the present leader
-    /// comes last.
-    fn lead_in_turn(&self, view: &ClusterView) -> Result<()> {
-        let old = leader(view)?;
-        let others = || view.nodes.iter().filter(|node| node.id != old.id);
-        if let Some(node) = others().find(|node| !node.can_be_leader) {
-            return Err(refused(format!(
-                "this cluster's biha restarts a node only by a switchover, and node {} may not lead",
-                node.id
-            ))
-            .hint(format!(
-                "Restart it on its \
-                 machine, or let it lead for a moment: SELECT biha.set_can_be_leader({}, true).",
-                node.id
-            )));
-        }
-        ui::say("this cluster's biha restarts a node only by a switchover: each node leads for a moment");
-        for node in others().chain([old]) {
-            self.switch_over(Some(u32::try_from(node.id)?))?;
-        }
-        ui::result("all servers were restarted, and follow their leader");
-        Ok(())
     }
 }
 
@@ -522,7 +473,6 @@ mod tests {
         assert_eq!(ids(&view, Some(3)).expect("another may be restarted"), [3]);
         view.nodes[0].state = Some("LEADER_RO".to_owned());
         assert!(ids(&view, Some(3)).is_err());
-        assert!(ids(&self::view(1), None).expect_err("alone").to_string().contains("pg_ctl"));
     }
 
     #[test]

@@ -7,7 +7,6 @@ use biha_health::cluster::Rotation;
 use biha_io::secrets::Secret;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
 use crate::hint::{self, bihactl};
@@ -85,12 +84,6 @@ fn begin(leader: &mut Client, secret: Secret, force: bool) -> Result<bool> {
             Ok(true)
         }
         Ok(false) => Ok(false),
-        Err(e) if e.code() == Some(&SqlState::UNDEFINED_FUNCTION) => {
-            Err(refused("this cluster does not support the rotation of secrets yet").hint(
-                "Update biha on every node and restart them, then on \
-             the leader, in database biha_db: ALTER EXTENSION biha UPDATE",
-            ))
-        }
         Err(e) if is_loss(&e) || matches!(e, SqlError::Interrupted) => {
             report::record_change();
             Err(e).context("the rotation may or may not have begun: repeat the command")

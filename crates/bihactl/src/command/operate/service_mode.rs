@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
 use crate::ops::plain_member;
 use crate::outcome::{Advice, refused};
 use crate::parse::OnOff;
-use crate::sql::{Client, Login, SqlError, describe, read_view};
+use crate::sql::{Client, Login, SqlError, describe, read_view, version};
 use crate::{render, report, ui};
 
 /// Timeout for querying the leader, which the command does not depend on.
@@ -29,7 +28,7 @@ pub struct ServiceMode {
     /// How to reach the cluster.
     #[command(flatten)]
     pub connect: Connect,
-    /// Turn service mode on although a node's version cannot be queried. No node may run biha 0.1.0.
+    /// Has no effect.
     #[arg(long)]
     pub force: bool,
     /// How to print the result.
@@ -41,6 +40,7 @@ pub struct ServiceMode {
 pub fn run(args: &ServiceMode) -> Result<()> {
     let login = connect::login(&args.connect)?;
     let mut client = login.connect().map_err(|e| connect::explain(&args.connect, e))?;
+    version::require_supported(&mut client)?;
     let on = args.state == OnOff::On;
     if !on
         && let Ok((view, _)) = read_view(&mut client)
@@ -57,12 +57,6 @@ pub fn run(args: &ServiceMode) -> Result<()> {
         Ok(_) => {}
         Err(SqlError::Interrupted) => {
             bail!("interrupted. To see whether the change was made: {}", bihactl("status"))
-        }
-        Err(e) if e.code() == Some(&SqlState::UNDEFINED_FUNCTION) => {
-            return Err(refused("this cluster does not have the function biha.service_mode()").hint(
-                "Update biha on every node and restart them, \
-                 then on the leader, in database biha_db: ALTER EXTENSION biha UPDATE",
-            ));
         }
         Err(e) => return Err(refused(describe(&e))),
     }

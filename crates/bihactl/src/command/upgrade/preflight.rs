@@ -30,7 +30,7 @@ use crate::node_files::NodeFiles;
 use crate::ops::settle;
 use crate::outcome::{Advice, refused};
 use crate::sql::verification::known_difference;
-use crate::sql::{self, Client, ClusterView, health, parameters, require_leader, superuser_session};
+use crate::sql::{self, Client, ClusterView, health, parameters, require_leader, superuser_session, version};
 use crate::tools::Tools;
 use crate::{files, interrupt, report, steps, ui};
 
@@ -128,7 +128,8 @@ fn describe(args: &Upgrade, dir: &DataDir, new: Tools) -> Result<Host> {
     let query = "SELECT rolname::text, extversion FROM pg_roles, pg_extension WHERE pg_roles.oid = 10 AND extname = 'biha'";
     let row = client.query_one(query, &[])?;
     let (superuser, extension): (String, String) = (row.get(0), row.get(1));
-    if member.mode == Mode::Regular && (extension != BIHA_VERSION || !health::is_supported(&mut client)?) {
+    version::require_supported(&mut client)?;
+    if extension != BIHA_VERSION {
         return Err(refused(format!("this node does not run biha {BIHA_VERSION}"))
             .hint("Update biha and its extension first."));
     }
@@ -319,7 +320,7 @@ pub fn check_cluster(
         findings.error(condition, "All members must be running and current. Remove a member that is lost.");
     }
     let (mut leader, view) = require_leader(&login)?;
-    for problem in health::listed(&mut leader, &view)? {
+    for problem in health::listed(&mut leader)? {
         // The rows of lost commits cannot be recovered with the new version.
         if problem.code == "lost_commits" {
             findings.error(problem.detail, hint::with_route(&problem.remedy));

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 
-use crate::outcome::{Advice, failed, refused};
-use crate::sql::{Client, SqlError, describe};
+use crate::outcome::{Advice, failed};
+use crate::sql::{Client, SqlError};
 use crate::{render, report, ui};
 
 /// What is selected from `biha.open_transactions()` and `biha.switchover()`.
@@ -50,15 +50,6 @@ impl Options {
         Ok(())
     }
 
-    /// Fails if an option is given that this server cannot obey.
-    pub(super) fn check_server(&self, client: &mut Client) -> Result<()> {
-        if self.is_given() && !is_supported(client).map_err(|e| refused(describe(&e)))? {
-            return Err(refused("this cluster's biha does not support --drain and --on-drain-timeout").hint("Omit these options. Or update biha \
-                 on every node and restart them, then on the leader, in database biha_db: ALTER EXTENSION biha UPDATE"));
-        }
-        Ok(())
-    }
-
     /// The value of `--timeout`, extended by the longest time that a chosen drain takes: once for the wait, and once for the hold.
     pub(super) fn extend(&self, timeout: Duration) -> Duration {
         timeout.saturating_add(2 * self.drain.unwrap_or_default())
@@ -76,9 +67,6 @@ impl Options {
         target: i32,
         timeout: Duration,
     ) -> Result<(), SqlError> {
-        if !is_supported(client)? {
-            return client.change("SELECT biha.set_leader($1)", &[&target]).map(drop);
-        }
         let seconds = self.timeout(timeout).as_secs_f64();
         let action = self.on_drain_timeout.unwrap_or(Drain::DEFAULT.on_timeout);
         let sql = format!("SELECT {COLUMNS} FROM biha.switchover($1, make_interval(secs => $2), $3)");
@@ -102,16 +90,8 @@ impl Options {
 
 /// Lists the transactions that a switchover would wait for now. `leader` is a session on the leader.
 pub(super) fn show_open(leader: &mut Client) -> Result<(), SqlError> {
-    if is_supported(leader)? {
-        report_sessions(&open_for(leader, 0.0)?, |text| ui::result(&format!("open transaction: {text}")));
-    }
+    report_sessions(&open_for(leader, 0.0)?, |text| ui::result(&format!("open transaction: {text}")));
     Ok(())
-}
-
-/// Before version 0.4.0, and until `ALTER EXTENSION biha UPDATE`, there is only `biha.set_leader()`.
-fn is_supported(client: &mut Client) -> Result<bool, SqlError> {
-    let sql = "SELECT to_regprocedure('biha.switchover(int, interval, text)') IS NOT NULL";
-    Ok(client.query_one(sql, &[])?.get(0))
 }
 
 fn open_for(client: &mut Client, seconds: f64) -> Result<Vec<Row>, SqlError> {

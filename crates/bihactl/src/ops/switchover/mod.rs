@@ -89,7 +89,6 @@ pub fn perform(connect: &Connect, request: &Request) -> Result<()> {
             (client, view)
         }
     };
-    request.drain.check_server(&mut client)?;
     let target = match &request.to_site {
         Some(site) if site::is_without_votes(&view, site) => {
             if request.drain.is_given() {
@@ -197,14 +196,11 @@ pub fn warn_of_unlogged_tables(client: &mut Client, view: &ClusterView) -> Resul
     Ok(())
 }
 
-/// Shows what making this node the leader needs, and fails if something is missing. Version 0.1.0 cannot tell.
+/// Shows what making this node the leader needs, and fails if something is missing.
 fn show_requirements(client: &mut Client, id: i32) -> Result<()> {
     const QUERY: &str =
         "SELECT requirement, value, coalesce(fulfilled, true) FROM biha.set_leader($1, dry_run => true)";
-    let rows = match client.query(QUERY, &[&id]) {
-        Err(e) if e.code() == Some(&SqlState::UNDEFINED_FUNCTION) => return Ok(()),
-        answer => answer.map_err(|e| refused(describe(&e)))?,
-    };
+    let rows = client.query(QUERY, &[&id]).map_err(|e| refused(describe(&e)))?;
     let mut all = true;
     for row in &rows {
         let (requirement, value, fulfilled): (String, String, bool) = (row.get(0), row.get(1), row.get(2));
@@ -311,7 +307,7 @@ fn stays_leader(login: &Login, old: i32) -> Result<bool> {
         return Ok(false);
     }
     client.execute("SELECT biha.set_leader($1)", &[&old])?;
-    // This changes nothing, and is refused during a switchover: older versions cancel nothing.
+    // This changes nothing, and is refused if the switchover could not be canceled.
     client.execute("SELECT biha.set_can_vote($1, true)", &[&old])?;
     Ok(true)
 }

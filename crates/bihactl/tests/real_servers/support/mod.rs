@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 /// The scenarios use higher ports.
 const PORTS: Range<u16> = 12000..20000;
-const STAND_IN_SCRIPT: &str = "installed/extensions/biha--0.1.sql";
+const STAND_IN_SCRIPT: &str = "installed/extensions/biha--0.8.0.sql";
 
 /// A directory with an installation of its own, where data directories can be made.
 pub struct World {
@@ -58,11 +58,9 @@ impl World {
         fs::copy(bihactl, self.path("bihactl")).expect("copied");
         // PostgreSQL only has to be able to load it, so any library will do.
         symlink("auth_delay.so", self.path("installed/libraries/biha.so")).expect("linked");
-        let control = "default_version = '0.1'\nrelocatable = false\nschema = 'biha'\n";
+        let control = "default_version = '0.8.0'\nrelocatable = false\nschema = 'biha'\n";
         fs::write(self.path("installed/extensions/biha.control"), control).expect("written");
         fs::write(self.path(STAND_IN_SCRIPT), stand_in::script()).expect("written");
-        // A recovery looks for this file. The stand-in confines nothing, and these tests have no tablespaces in their WAL.
-        fs::write(self.path("installed/extensions/biha--0.6.0.sql"), "").expect("written");
     }
 
     /// Makes the extension fail to be created.

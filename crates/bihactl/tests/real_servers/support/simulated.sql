@@ -49,3 +49,10 @@ BEGIN
     RAISE EXCEPTION 'node % cannot lead', id USING HINT = 'It is a stand-in.', ERRCODE = '55000';
 END
 $$;
+
+CREATE FUNCTION biha.run_checks(databases int, OUT name text, OUT passed bool, OUT seen text, OUT skipped text)
+LANGUAGE sql AS $$ SELECT 'writes', true, 'it is a stand-in', NULL $$;
+
+CREATE FUNCTION biha.kept_slots(
+    OUT name text, OUT ready bool, OUT active bool, OUT kept_bytes bigint, OUT budget_bytes bigint, OUT seconds_left bigint
+) RETURNS SETOF record LANGUAGE plpgsql AS 'BEGIN END';

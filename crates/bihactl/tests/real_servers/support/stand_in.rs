@@ -9,6 +9,8 @@ const SIMULATED: &str = include_str!("simulated.sql");
 const TABLES: &str = include_str!("../../../../../sql/upgrade_tasks.sql");
 const VIEWS_AND_GRANTS: &str =
     concat!(include_str!("../../../../../sql/views.sql"), include_str!("../../../../../sql/grants.sql"));
+/// Further functions that bihactl calls, and that may return nothing.
+const CALLED: [&str; 3] = ["biha.problems(", "biha.file_settings(", "biha.client_rule_lines("];
 
 pub fn script() -> String {
     let empty: String = INSTALL_SCRIPT.split("CREATE ").filter_map(empty_routine).collect();
@@ -21,6 +23,7 @@ fn empty_routine(statement: &str) -> Option<String> {
     let mention = format!("biha.{}(", declaration.split('"').nth(1)?);
     let has_value = declaration.starts_with("FUNCTION") && !declaration.contains("RETURNS TABLE");
     let body = if has_value { "RETURN NULL;" } else { "" };
-    (VIEWS_AND_GRANTS.contains(&mention) && !SIMULATED.contains(&mention))
-        .then(|| format!("CREATE {declaration} LANGUAGE plpgsql AS 'BEGIN {body} END';\n"))
+    ((VIEWS_AND_GRANTS.contains(&mention) || CALLED.contains(&mention.as_str()))
+        && !SIMULATED.contains(&mention))
+    .then(|| format!("CREATE {declaration} LANGUAGE plpgsql AS 'BEGIN {body} END';\n"))
 }

@@ -93,7 +93,7 @@ impl Collected {
             node.add("status", Ok(render::json(&view)));
             node.add(
                 "problems",
-                health::listed(client, &view).map(|problems| problems.iter().map(Problem::json).collect()),
+                health::listed(client).map(|problems| problems.iter().map(Problem::json).collect()),
             );
         }
         node.events = node.unless_missing("history", rows(client, HISTORY)).unwrap_or_default();

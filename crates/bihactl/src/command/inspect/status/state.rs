@@ -35,7 +35,7 @@ impl State {
         let mut client = connect(args, login, &mut dialer)?;
         let own: i32 = client.query_one("SELECT current_setting('biha.id')::int", &[])?.get(0);
         let (mut view, _) = read_view(&mut client)?;
-        let mut problems = health::listed(&mut client, &view)?;
+        let mut problems = health::listed(&mut client)?;
         let scheduled = Scheduled::read(&mut client)?;
 
         // The queried member may not have heard from a new leader yet.
@@ -93,9 +93,9 @@ impl State {
         let mut client = if hangs { client.give_up_after(SHORT_TIMEOUT) } else { client };
         let (view, _) = read_view(&mut client)?;
         let problems = if hangs {
-            health::listed(&mut client, &view)?
+            health::listed(&mut client)?
         } else {
-            health::checked(&mut client, &view, DATABASES)?.problems
+            health::checked(&mut client, DATABASES)?.problems
         };
         Ok(State { view, problems })
     }

@@ -8,11 +8,11 @@ use serde_json::json;
 use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
-use crate::hint::{self, bihactl};
+use crate::hint::{self};
 use crate::outcome::{Advice, failed, incomplete, refused};
 use crate::progress_bar::ProgressBar;
 use crate::sql::verification::{Comparison, Finding, Progress, Request};
-use crate::sql::{Client, NodeView, SqlError, describe, read_view};
+use crate::sql::{Client, NodeView, SqlError, can_call, describe, read_view};
 use crate::ui;
 
 /// Check that all nodes hold the same data.
@@ -112,17 +112,9 @@ fn connect_to_data_node(args: &Connect) -> Result<Client> {
 }
 
 fn check_function(client: &mut Client) -> Result<()> {
-    const MAY_CALL: &str = "SELECT has_function_privilege(to_regprocedure('biha.verify(text[], text[], bigint, interval, boolean)'), 'EXECUTE')";
-    match client.query_one(MAY_CALL, &[])?.get(0) {
-        Some(true) => Ok(()),
-        Some(false) => Err(failed("this user may not compare the nodes")
-            .hint("Use -D on a member's machine, or a member of BIHA_CLUSTER_MANAGEMENT_ROLE.")),
-        None => Err(failed("the cluster's extension is older than biha 0.5.0, and cannot compare the nodes")
-            .hint(format!(
-                "Install the new version on all \
-             nodes, and run: {}",
-                bihactl("restart --rolling")
-            ))
-            .hint("Then, in biha_db on the leader: ALTER EXTENSION biha UPDATE")),
+    if can_call(client, "biha.verify(text[], text[], bigint, interval, boolean)")? {
+        return Ok(());
     }
+    Err(failed("this user may not compare the nodes")
+        .hint("Use -D on a member's machine, or a member of BIHA_CLUSTER_MANAGEMENT_ROLE."))
 }

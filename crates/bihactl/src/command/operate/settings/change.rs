@@ -137,7 +137,7 @@ fn store(
 /// Says why the command is about to wait. That is no reason for a refusal, because a parameter may be the cause. Neither is a list of
 /// problems that cannot be read.
 fn warn_if_commits_wait(cluster: &mut Cluster) {
-    let problems = health::listed(&mut cluster.leader, &cluster.view).unwrap_or_default();
+    let problems = health::listed(&mut cluster.leader).unwrap_or_default();
     if let Some(problem) = problems.iter().find(|problem| problem.is(Code::CommitsWaiting)) {
         let text = format!("a change of the cluster parameters is a commit, and {}", problem.detail);
         ui::warn(&text, &health::remedy(problem));

@@ -175,8 +175,7 @@ struct Cluster {
 impl Cluster {
     fn reach(args: &Connect) -> Result<Cluster> {
         let login = connect::login(args)?;
-        let (mut leader, view) = connect::leader(args, &login)?;
-        parameters::require_support(&mut leader)?;
+        let (leader, view) = connect::leader(args, &login)?;
         Ok(Cluster { login, leader, view })
     }
 

@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use biha_health::Code;
+use biha_health::{Code, Problem};
 
 use super::{Changing, change, show, superuser};
 use crate::outcome::{Advice, refused};
-use crate::sql::{Client, Login, describe, find_leader, health, parameters, read_view};
+use crate::sql::version::require_supported;
+use crate::sql::{Client, Login, describe, find_leader, health, parameters};
 use crate::{connect, interrupt, report, ui};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -18,17 +19,16 @@ pub fn run(args: &Changing, version: i32) -> Result<()> {
         return change::roll_back(args, version);
     }
     let (mut client, _) = superuser::open(&args.connect, &login, superuser::HINT, Login::connect)?;
-    if client.query_one("SELECT to_regproc('biha.rollback_parameters') IS NULL", &[])?.get(0) {
-        return change::roll_back(args, version);
-    }
+    require_supported(&mut client)?;
     without_commit(args, &mut client, version)
 }
 
 fn can_commit(login: &Login) -> bool {
     let Ok(Some((mut leader, _))) = find_leader(login) else { return false };
-    let problems = read_view(&mut leader).and_then(|(view, _)| health::checked(&mut leader, &view, 0));
-    problems.is_ok_and(|health| {
-        !health.problems.iter().any(|problem| problem.is(Code::NoLeader) || problem.is(Code::CommitsWaiting))
+    // Unless the checks have run, commits may hang.
+    health::checked(&mut leader, 0).is_ok_and(|health| {
+        let blocks = |problem: &Problem| problem.is(Code::NoLeader) || problem.is(Code::CommitsWaiting);
+        !health.results.outcomes.is_empty() && !health.problems.iter().any(blocks)
     })
 }
 

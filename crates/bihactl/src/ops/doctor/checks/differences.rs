@@ -20,7 +20,7 @@ pub fn between(own: &Configuration, leaders: &Configuration, leader: i32) -> Vec
     let problems = [settings(own, leaders, leader, &[]), rules(own, leaders, leader)];
     let problems = problems.into_iter().chain([parameters::compare(own, leaders)]);
     let problems = problems.flatten().flatten().chain(unloaded_files(own));
-    problems.map(|problem| problem.value).collect()
+    problems.map(|problem| problem.detail).collect()
 }
 
 /// The settings that differ, except for a node's own and those that were `reported` already.
@@ -65,7 +65,7 @@ pub(super) fn settings(
                 |value: Option<&str>| value.map_or("not set".to_owned(), |value| format!("\"{value}\""));
             format!("{name} is {}, and {} on node {leader}, the leader", shown(here), shown(there))
         };
-        problems.push(Problem::warning(
+        problems.push(super::warning(
             Code::SettingsDiffer,
             text,
             format!(
@@ -98,7 +98,7 @@ fn rules(own: &Configuration, leaders: &Configuration, leader: i32) -> Answer<Ve
     };
     let mut pairs = common(&here, &there).into_iter().zip(common(&there, &here));
     if let Some((first, second)) = pairs.find(|(here, there)| here != there) {
-        problems.push(Problem::warning(
+        problems.push(super::warning(
             Code::ClientRulesDiffer,
             format!(
                 "pg_hba.conf has \"{first}\" before \"{second}\", and node {leader}, the leader, after it"
@@ -117,7 +117,7 @@ fn rules(own: &Configuration, leaders: &Configuration, leader: i32) -> Answer<Ve
 /// The lines that only one of two files has.
 fn compare(file: &str, here: &[&str], there: &[&str], leader: i32) -> Vec<Problem> {
     let missing = only_in(there, here).map(|lines| {
-        Problem::warning(
+        super::warning(
             Code::ClientRulesDiffer,
             format!("{file} lacks what node {leader}, the leader, has: {lines}"),
             format!(
@@ -126,7 +126,7 @@ fn compare(file: &str, here: &[&str], there: &[&str], leader: i32) -> Vec<Proble
         )
     });
     let extra = only_in(here, there).map(|lines| {
-        Problem::warning(
+        super::warning(
             Code::ClientRulesDiffer,
             format!("{file} has what node {leader}, the leader, lacks: {lines}"),
             format!(
@@ -157,7 +157,7 @@ fn remote(rules: &[String]) -> Vec<&str> {
 
 pub(super) fn unloaded_files(own: &Configuration) -> impl Iterator<Item = Problem> {
     own.unloaded_files.iter().flatten().map(|file| {
-        Problem::warning(
+        super::warning(
             Code::SettingPending,
             format!("\"{file}\" was modified after the last reload"),
             format!(

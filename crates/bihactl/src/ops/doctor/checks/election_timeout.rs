@@ -77,6 +77,6 @@ mod tests {
         assert!(judged(89, 1).seen.contains(" 100 ms would have been safe"));
         assert!(judged(90, 1).seen.contains(" 150 ms would have been safe"));
         assert!(judged(300, MIN_OBSERVATION).problems.is_empty() && judged(301, 1).problems.is_empty());
-        assert!(judged(301, MIN_OBSERVATION).problems[0].advice.ends_with("set_heartbeat_max_lost(14)"));
+        assert!(judged(301, MIN_OBSERVATION).problems[0].remedy.ends_with("set_heartbeat_max_lost(14)"));
     }
 }

@@ -26,16 +26,11 @@ pub(super) fn outcome(facts: &ServerFacts, check: &str) -> Answer<Judged> {
 
 /// Fails unless the leader's list is known.
 pub(super) fn has_list(cluster: &Answers) -> Answer<()> {
-    cluster.leader()?.1.health.as_ref().map(drop).map_err(Clone::clone)
-}
-
-pub(super) fn lost_commits(cluster: &Answers) -> Answer<Judged> {
-    match cluster.leader()?.1.health.as_ref()?.is_from_server {
-        true => Ok(Judged::seen("none that are not acknowledged")),
-        false => Err(
-            "the cluster has no biha.problems() yet. In biha_db on the leader: ALTER EXTENSION biha UPDATE"
-                .into(),
-        ),
+    let health = cluster.leader()?.1.health.as_ref()?;
+    if health.results.outcomes.is_empty() {
+        Err("the server has not completed its checks".into())
+    } else {
+        Ok(())
     }
 }
 
@@ -78,8 +73,7 @@ pub(super) fn add(cluster: &Answers, findings: &mut Vec<Finding>) {
             continue;
         }
         let (check, node) = place(cluster, &problem);
-        let verdict =
-            if problem.severity >= Severity::Error { DoctorVerdict::Error } else { DoctorVerdict::Warning };
+        let verdict = DoctorVerdict::from(problem.severity);
         let (code, since) = (Some(problem.code.clone()), problem.since);
         let is_diagnosed =
             [Code::NoLeader, Code::MemberOffline, Code::ConfigurationError, Code::ParametersRefused]

@@ -322,12 +322,13 @@ fn judge_login(judged: &mut Judged, from: i32, node: &NodeView, error: Option<&s
 
 #[cfg(test)]
 mod tests {
-    use super::super::DoctorVerdict;
+    use biha_health::Severity;
+
     use super::*;
     use crate::render::tests::node;
 
     fn values(judged: &Judged) -> Vec<&str> {
-        judged.problems.iter().map(|problem| problem.value.as_str()).collect()
+        judged.problems.iter().map(|problem| problem.detail.as_str()).collect()
     }
 
     fn view(nodes: i32) -> ClusterView {
@@ -339,7 +340,7 @@ mod tests {
         let advice = |error| {
             let mut judged = Judged::default();
             judge_login(&mut judged, 2, &node(1, "LEADER_RW"), Some(error));
-            judged.problems[0].advice.clone()
+            judged.problems[0].remedy.clone()
         };
         assert!(advice("timeout expired").ends_with("can reach db1:5432."));
         assert!(
@@ -366,7 +367,7 @@ mod tests {
         assert!(judge_silence(&refused, None, false, 5432, "watcher").is_err());
         let advice = |silence| {
             judge_silence(silence, None, false, 5432, MEMBER_USER).expect("an error").problems[0]
-                .advice
+                .remedy
                 .clone()
         };
         assert!(advice(&refused).contains("pg_hba.biha.conf"));
@@ -380,11 +381,11 @@ mod tests {
         let mut seen = node(2, "FOLLOWER");
         let mut verdict = |replay_lag| {
             seen.replay_lag = replay_lag;
-            judge_silence(&silence, Some(&seen), true, 5432, "watcher").expect("judged").problems[0].verdict
+            judge_silence(&silence, Some(&seen), true, 5432, "watcher").expect("judged").problems[0].severity
         };
-        assert_eq!(verdict(Some(MAX_LAG)), DoctorVerdict::Warning);
-        assert_eq!(verdict(Some(MAX_LAG + 1)), DoctorVerdict::Error);
-        assert_eq!(verdict(None), DoctorVerdict::Error, "it does not stream");
+        assert_eq!(verdict(Some(MAX_LAG)), Severity::Warning);
+        assert_eq!(verdict(Some(MAX_LAG + 1)), Severity::Error);
+        assert_eq!(verdict(None), Severity::Error, "it does not stream");
     }
 
     #[test]

@@ -20,7 +20,7 @@ pub use report::{json, text};
 pub use server::missing_identity;
 
 use biha_core::{NodeState, WallTime};
-use biha_health::Code;
+use biha_health::{Code, Problem, Severity};
 
 use crate::render::numbers;
 use crate::sql::{Answer, ClusterView, NodeView, Refusal, ServerFacts};
@@ -35,6 +35,12 @@ pub enum DoctorVerdict {
     Warning,
     /// The next failover fails, or does harm.
     Error,
+}
+
+impl From<Severity> for DoctorVerdict {
+    fn from(severity: Severity) -> Self {
+        if severity >= Severity::Error { DoctorVerdict::Error } else { DoctorVerdict::Warning }
+    }
 }
 
 /// The result of one check of one node, or one of several problems that it has found.
@@ -142,19 +148,13 @@ struct Subject<'a> {
     facts: &'a ServerFacts,
 }
 
-/// A problem that a check has found.
-#[derive(Clone, Debug, PartialEq)]
-struct Problem {
-    code: Code,
-    verdict: DoctorVerdict,
-    value: String,
-    advice: String,
+/// A problem that only a review finds. It is not sent between nodes, so its texts have no limit.
+fn problem(code: Code, severity: Severity, detail: impl Into<String>, remedy: impl Into<String>) -> Problem {
+    Problem { detail: detail.into(), remedy: remedy.into(), ..Problem::new(code, severity, "", "") }
 }
 
-impl Problem {
-    fn warning(code: Code, value: impl Into<String>, advice: impl Into<String>) -> Problem {
-        Problem { code, verdict: DoctorVerdict::Warning, value: value.into(), advice: advice.into() }
-    }
+fn warning(code: Code, detail: impl Into<String>, remedy: impl Into<String>) -> Problem {
+    problem(code, Severity::Warning, detail, remedy)
 }
 
 /// What a check has found.
@@ -171,16 +171,11 @@ impl Judged {
     }
 
     fn warn(&mut self, code: Code, value: impl Into<String>, advice: impl Into<String>) {
-        self.problems.push(Problem::warning(code, value, advice));
+        self.problems.push(warning(code, value, advice));
     }
 
     fn fail(&mut self, code: Code, value: impl Into<String>, advice: impl Into<String>) {
-        self.problems.push(Problem {
-            code,
-            verdict: DoctorVerdict::Error,
-            value: value.into(),
-            advice: advice.into(),
-        });
+        self.problems.push(problem(code, Severity::Error, value, advice));
     }
 }
 
@@ -219,7 +214,7 @@ const CHECKS: [(&str, Judge); 50] = [
     ("rotation", Judge::Listed("none in progress")),
     ("loss_of_a_node", Judge::Listed("writes continue if any single node fails")),
     ("synchronous_commits", Judge::Cluster(members::synchronous_commits)),
-    ("lost_commits", Judge::Cluster(listed::lost_commits)),
+    ("lost_commits", Judge::Listed("none that are not acknowledged")),
     ("sites", Judge::Cluster(members::sites)),
     ("encryption", Judge::Cluster(members::encryption)),
     ("election_timeout", Judge::Cluster(election_timeout::check)),
@@ -325,8 +320,8 @@ fn results(check: &'static str, node: Option<i32>, judged: Answer<Judged>) -> Ve
             .problems
             .into_iter()
             .map(|problem| Finding {
-                code: Some(problem.code.name().to_owned()),
-                ..finding(problem.verdict, Some(problem.value), Some(problem.advice))
+                code: Some(problem.code),
+                ..finding(problem.severity.into(), Some(problem.detail), Some(problem.remedy))
             })
             .collect(),
     }

@@ -18,7 +18,7 @@ pub(super) fn compare(own: &Configuration, leaders: &Configuration) -> Answer<Ve
     let (status, wanted) = (own.parameters.as_ref()?, leaders.parameters.as_ref()?.version);
     let mut problems = Vec::new();
     if let Some((version, reason)) = &status.refused {
-        problems.push(Problem::warning(
+        problems.push(super::warning(
             Code::ParametersRefused,
             format!("version {version} of the cluster parameters is not applied: {reason}"),
             format!(
@@ -28,14 +28,17 @@ pub(super) fn compare(own: &Configuration, leaders: &Configuration) -> Answer<Ve
             ),
         ));
     } else if status.version < wanted {
-        problems.push(Problem::warning(
+        problems.push(super::warning(
             Code::SettingPending,
-            format!("it has version {} of the cluster parameters, and the leader has version {wanted}", status.version),
-            "A node applies a change when it has replayed it. That needs biha 0.4.0 or later, and a free background worker.",
+            format!(
+                "it has version {} of the cluster parameters, and the leader has version {wanted}",
+                status.version
+            ),
+            "A node applies a change when it has replayed it. That needs a free background worker.",
         ));
     }
     problems.extend(own.overrides().into_iter().map(|(name, place)| {
-        Problem::warning(
+        super::warning(
             Code::SettingOverridden,
             format!("cluster parameter {name} is overridden by {place}"),
             "The cluster's value has no effect here. Unless that is intended, remove this node's own value.",

@@ -83,7 +83,7 @@ mod tests {
             let values = [("max_worker_processes", limit), ("max_parallel_workers", "8")];
             let values = values.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
             let judged = judge_workers(2, &Settings { values, waiting: Vec::new() }).expect("judged");
-            Vec::from_iter(judged.problems.into_iter().map(|problem| problem.code))
+            Vec::from_iter(judged.problems.into_iter().filter_map(|problem| problem.known_code()))
         };
         assert_eq!(["8", "13", "14"].map(codes), [vec![Code::WorkersLow], vec![Code::WorkersLow], vec![]]);
     }

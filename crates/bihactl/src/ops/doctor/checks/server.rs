@@ -9,6 +9,7 @@ use super::{Code, Judged, Obstacle, Subject, differences};
 use crate::conf::{BIHA_CONF_FILE, insert_include};
 use crate::hint::bihactl;
 use crate::render;
+use crate::sql::version::is_older;
 use crate::sql::{Answer, Clock, Collation, Settings};
 
 /// By how many seconds clocks may differ.
@@ -80,7 +81,7 @@ pub(super) fn biha_version(subject: &Subject<'_>) -> Answer<Judged> {
         .cluster
         .answering()
         .filter_map(|(node, facts)| Some((node.id, facts.versions.as_ref().ok()?.installed.as_str())));
-    let newest = all.max_by_key(|(_, version)| parts(version));
+    let newest = all.reduce(|newest, other| if is_older(newest.1, other.1) { other } else { newest });
     let leads = subject.cluster.leader().is_ok_and(|(leader, _)| leader.id == subject.node.id);
     // The SQL objects are replicated, so it is enough to check the leader's.
     let objects = leads.then_some(own.objects.as_str());
@@ -89,7 +90,7 @@ pub(super) fn biha_version(subject: &Subject<'_>) -> Answer<Judged> {
 
 fn judge_biha(installed: &str, objects: Option<&str>, newest: Option<(i32, &str)>) -> Judged {
     let mut judged = Judged::seen(installed);
-    if let Some((node, newest)) = newest.filter(|(_, newest)| parts(newest) > parts(installed)) {
+    if let Some((node, newest)) = newest.filter(|(_, newest)| is_older(installed, newest)) {
         judged.warn(
             Code::VersionOutdated,
             format!("biha {installed} is installed, and {newest} on node {node}"),
@@ -98,7 +99,7 @@ fn judge_biha(installed: &str, objects: Option<&str>, newest: Option<(i32, &str)
                 bihactl("restart --rolling")
             ),
         );
-    } else if let Some(objects) = objects.filter(|objects| parts(objects) < parts(installed)) {
+    } else if let Some(objects) = objects.filter(|objects| is_older(objects, installed)) {
         judged.warn(
             Code::VersionOutdated,
             format!("biha {installed} is installed, but its SQL objects are those of {objects}"),
@@ -106,11 +107,6 @@ fn judge_biha(installed: &str, objects: Option<&str>, newest: Option<(i32, &str)
         );
     }
     judged
-}
-
-/// A version's numbers, to be compared.
-fn parts(version: &str) -> Vec<u32> {
-    version.split('.').map(|part| part.parse().unwrap_or(0)).collect()
 }
 
 pub(super) fn postgresql_version(subject: &Subject<'_>) -> Answer<Judged> {
@@ -251,11 +247,12 @@ fn judge_clock(own: &Clock, leaders: &Clock, leader: i32) -> Judged {
 
 #[cfg(test)]
 mod tests {
-    use super::super::DoctorVerdict;
+    use biha_health::Severity;
+
     use super::*;
 
-    fn verdicts(judged: &Judged) -> Vec<DoctorVerdict> {
-        judged.problems.iter().map(|problem| problem.verdict).collect()
+    fn verdicts(judged: &Judged) -> Vec<Severity> {
+        judged.problems.iter().map(|problem| problem.severity).collect()
     }
 
     #[test]
@@ -264,8 +261,8 @@ mod tests {
         let own = of(&["biha", "only_here"]);
         assert_eq!(judge_extensions(&own, &of(&["biha"]), 1).problems, []);
         let judged = judge_extensions(&own, &of(&["biha", "postgis", "postgis_raster"]), 1);
-        assert_eq!(verdicts(&judged), [DoctorVerdict::Warning]);
-        assert!(judged.problems[0].value.ends_with(": postgis, postgis_raster"), "{judged:?}");
+        assert_eq!(verdicts(&judged), [Severity::Warning]);
+        assert!(judged.problems[0].detail.ends_with(": postgis, postgis_raster"), "{judged:?}");
     }
 
     #[test]
@@ -273,10 +270,10 @@ mod tests {
         let of = |installed, objects, newest| judge_biha(installed, objects, Some((2, newest)));
         assert_eq!(of("0.10.0", Some("0.10.0"), "0.9.0").problems, []);
         let judged = of("0.9.0", Some("0.9.0"), "0.10.0");
-        assert_eq!(judged.problems[0].value, "biha 0.9.0 is installed, and 0.10.0 on node 2");
-        assert!(judged.problems[0].advice.ends_with("bihactl restart --rolling"));
+        assert_eq!(judged.problems[0].detail, "biha 0.9.0 is installed, and 0.10.0 on node 2");
+        assert!(judged.problems[0].remedy.ends_with("bihactl restart --rolling"));
         let judged = of("0.2.0", Some("0.1.0"), "0.2.0");
-        assert!(judged.problems[0].advice.ends_with("ALTER EXTENSION biha UPDATE"), "{judged:?}");
+        assert!(judged.problems[0].remedy.ends_with("ALTER EXTENSION biha UPDATE"), "{judged:?}");
         assert_eq!(of("0.2.0", None, "0.2.0").problems, []);
     }
 
@@ -290,13 +287,13 @@ mod tests {
         assert_eq!(judge_collations(&old, Some(&old), 2).problems, []);
         assert_eq!(
             verdicts(&judge_collations(&new, None, 1)),
-            [DoctorVerdict::Warning],
+            [Severity::Warning],
             "the leader was upgraded"
         );
         assert_eq!(judge_collations(&new, Some(&new), 2).problems, [], "the leader has it, too");
         let judged = judge_collations(&new, Some(&old), 2);
-        assert_eq!(verdicts(&judged), [DoctorVerdict::Error]);
-        assert!(judged.problems[0].advice.ends_with("biha.set_can_be_leader(2, false)"), "{judged:?}");
+        assert_eq!(verdicts(&judged), [Severity::Error]);
+        assert!(judged.problems[0].remedy.ends_with("biha.set_can_be_leader(2, false)"), "{judged:?}");
     }
 
     #[test]
@@ -305,7 +302,7 @@ mod tests {
         assert_eq!(judge_clock(&clock(0.9, 0.0), &clock(0.0, 0.0), 1).problems, []);
         assert_eq!(judge_clock(&clock(-3.0, 1.5), &clock(0.0, 1.5), 1).problems, []);
         let judged = judge_clock(&clock(-2.5, 0.1), &clock(1.0, 0.1), 1);
-        assert_eq!(judged.problems[0].value, "its clock is 3.5 s behind that of node 1");
+        assert_eq!(judged.problems[0].detail, "its clock is 3.5 s behind that of node 1");
         assert_eq!(judge_configuration(&["x".to_owned(), "y".to_owned()]).problems.len(), 2);
     }
 }

@@ -98,7 +98,7 @@ pub(super) fn same(subject: &Subject<'_>) -> Answer<Judged> {
 fn judge_settings(own: &Settings, leaders: &Settings, nodes: (i32, i32)) -> Vec<(&'static str, Problem)> {
     let mut problems = Vec::new();
     let mut warn = |name, text: String, advice: &str| {
-        problems.push((name, Problem::warning(Code::SettingsDiffer, text, advice)))
+        problems.push((name, super::warning(Code::SettingsDiffer, text, advice)))
     };
     let (node, leader) = nodes;
     let restart = bihactl("restart --id").arg(node);
@@ -274,7 +274,8 @@ fn judge_crash_safety(settings: &Settings) -> Judged {
 
 #[cfg(test)]
 mod tests {
-    use super::super::DoctorVerdict;
+    use biha_health::Severity;
+
     use super::*;
 
     fn settings(values: &[(&str, &str)]) -> Settings {
@@ -288,7 +289,7 @@ mod tests {
     }
 
     fn values(judged: &Judged) -> Vec<&str> {
-        judged.problems.iter().map(|problem| problem.value.as_str()).collect()
+        judged.problems.iter().map(|problem| problem.detail.as_str()).collect()
     }
 
     #[test]
@@ -321,7 +322,7 @@ mod tests {
                 "shared_buffers is 63MB, and 128MB on node 1, the leader",
             ]
         );
-        let advice = |judged: &Judged| judged.problems[0].advice.clone();
+        let advice = |judged: &Judged| judged.problems[0].remedy.clone();
         assert!(
             advice(&judged)
                 .ends_with("here: ALTER SYSTEM SET max_connections = '200'; then: bihactl restart --id 2")
@@ -342,7 +343,7 @@ mod tests {
         ] {
             for (here, there) in [(weak, strong), (strong, weak)] {
                 let judged = judge(&settings(&[(name, here)]), &settings(&[(name, there)]));
-                let advice = judged.problems[0].advice.replace('\'', "");
+                let advice = judged.problems[0].remedy.replace('\'', "");
                 assert!(advice.contains(&format!("{name} = {strong}")), "{advice}");
                 assert_eq!(advice.contains("on node 1"), here == strong, "{advice}");
             }
@@ -368,16 +369,16 @@ mod tests {
         own.values.insert("wal_log_hints".to_owned(), "off".to_owned());
         assert_eq!(judge_crash_safety(&own).problems, []);
         for (name, verdict) in [
-            ("fsync", DoctorVerdict::Error),
-            ("full_page_writes", DoctorVerdict::Error),
-            ("restart_after_crash", DoctorVerdict::Warning),
-            ("data_checksums", DoctorVerdict::Warning),
+            ("fsync", Severity::Error),
+            ("full_page_writes", Severity::Error),
+            ("restart_after_crash", Severity::Warning),
+            ("data_checksums", Severity::Warning),
         ] {
             let mut own = own.clone();
             own.values.insert(name.to_owned(), "off".to_owned());
             let judged = judge_crash_safety(&own);
             assert_eq!(judged.problems.len(), 1, "{judged:?}");
-            assert_eq!(judged.problems[0].verdict, verdict, "{name}");
+            assert_eq!(judged.problems[0].severity, verdict, "{name}");
         }
     }
 }

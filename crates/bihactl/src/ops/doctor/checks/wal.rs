@@ -182,7 +182,8 @@ fn judge_rights(missing: &[String]) -> Judged {
 
 #[cfg(test)]
 mod tests {
-    use super::super::DoctorVerdict;
+    use biha_health::Severity;
+
     use super::*;
 
     fn slot(name: &str) -> SlotFacts {
@@ -193,11 +194,11 @@ mod tests {
     fn the_last_check_of_the_wal_counts() {
         let verdict = |result: &str| {
             let judged = judge_wal_files(Some(&("2026-12-24 03:00".to_owned(), result.to_owned())));
-            judged.problems.first().map(|problem| (problem.verdict, problem.value.clone()))
+            judged.problems.first().map(|problem| (problem.severity, problem.detail.clone()))
         };
         assert_eq!(verdict(WHOLE), None);
         let missing = "the archive: 00000002000000000000001C is missing";
-        assert_eq!(verdict(missing), Some((DoctorVerdict::Error, format!("2026-12-24 03:00: {missing}"))));
+        assert_eq!(verdict(missing), Some((Severity::Error, format!("2026-12-24 03:00: {missing}"))));
         assert_eq!(judge_wal_files(None).problems, []);
     }
 
@@ -227,7 +228,7 @@ mod tests {
     fn a_command_that_refuses_what_it_has_is_named() {
         assert_eq!(judge_archive_command(None).problems, []);
         let judged = judge_archive_command(Some("archive_command fails"));
-        assert!(judged.problems[0].advice.contains("archive.sh"), "{judged:?}");
+        assert!(judged.problems[0].remedy.contains("archive.sh"), "{judged:?}");
     }
 
     #[test]
@@ -235,7 +236,7 @@ mod tests {
         assert_eq!(judge_rights(&[]).problems, []);
         let judged = judge_rights(&["pg_ls_dir(text)".to_owned()]);
         assert!(
-            judged.problems[0].advice.contains("ON FUNCTION pg_catalog.pg_ls_dir(text) TO"),
+            judged.problems[0].remedy.contains("ON FUNCTION pg_catalog.pg_ls_dir(text) TO"),
             "{judged:?}"
         );
     }

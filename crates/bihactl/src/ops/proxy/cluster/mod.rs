@@ -4,7 +4,6 @@ mod decide;
 mod discover;
 mod http;
 mod journal;
-mod legacy;
 mod trust;
 mod watcher;
 
@@ -114,7 +113,7 @@ mod fixtures {
             serves_reads: true,
             lag: Some(0),
             http_port: Some(8008),
-            version: Some(Version { epoch: 0, term: Term(1), seq: 1 }),
+            version: Version { epoch: 0, term: Term(1), seq: 1 },
             members: (1..=3).map(member).collect(),
         }
     }

@@ -46,8 +46,7 @@ impl Trust {
     }
 
     fn is_of_cluster(&self, report: &RoutingReport) -> bool {
-        self.cluster() == Some(&report.cluster)
-            && report.version.is_none_or(|version| version.epoch >= self.epoch())
+        self.cluster() == Some(&report.cluster) && report.version.epoch >= self.epoch()
     }
 
     fn choose_cluster(&mut self, at_seeds: &[Option<&Contact>], reports: &[&RoutingReport]) {
@@ -78,7 +77,7 @@ impl Trust {
         let is_successor = |report: &RoutingReport| {
             !hears_member
                 && self.is_of_cluster(report)
-                && (self.members.is_empty() || report.version > self.version)
+                && (self.members.is_empty() || Some(report.version) > self.version)
         };
         let newest = (reports.iter().filter(|report| self.accepts(report) || is_successor(report)))
             .max_by_key(|report| {
@@ -86,10 +85,10 @@ impl Trust {
             });
         // A node with a leader is up to date even with a lower version, which a deposed leader's last change may exceed.
         let is_current = |report: &&&RoutingReport| {
-            self.members.is_empty() || report.version > self.version || report.leader.is_some()
+            self.members.is_empty() || Some(report.version) > self.version || report.leader.is_some()
         };
         if let Some(report) = newest.filter(is_current) {
-            self.version = report.version.or(self.version);
+            self.version = Some(report.version);
             self.members.clone_from(&report.members);
         }
     }

@@ -10,24 +10,22 @@ use biha_core::Diagnostic;
 use biha_io::routing::RoutingReport;
 use rustix::process::geteuid;
 use rustls::ClientConfig;
+use tokio::io::{AsyncBufRead, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::http::{Client, next_line};
-use super::legacy;
-use crate::http::{Connection, not_a_node};
+use super::http::{Client, SILENCE_TIMEOUT};
+use crate::http::{self, not_a_node};
 use crate::ops::proxy::endpoint::Endpoint;
 use crate::ops::proxy::resolver::Resolver;
 use crate::unverified_tls;
 
-/// Shortest time between two connections to a node. It is also the poll interval for nodes that offer no stream.
+/// Shortest time between two connections to a node.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The same after [`QUICK_RETRIES`] failures in a row.
 const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const QUICK_RETRIES: u32 = 50;
-/// Polls of an older node, after which it is asked for the stream again: it may have been upgraded.
-const LEGACY_POLLS: u32 = 50;
 
 /// Where a node's reports come from.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,7 +73,7 @@ pub async fn watch(source: Source, access: Access, contacts: mpsc::Sender<(Sourc
             let mut client = Client::new(address, access.resolver, access.tls, access.https_only);
             loop {
                 let began = Instant::now();
-                let result = watcher.follow_http(&mut client, access.max_lag).await;
+                let result = watcher.follow_http(&mut client).await;
                 watcher.conclude(result).await;
                 let pause =
                     if watcher.failures > QUICK_RETRIES { SLOW_RETRY_INTERVAL } else { RETRY_INTERVAL };
@@ -104,29 +102,24 @@ impl Watcher {
         if stream.peer_cred()?.uid() != geteuid().as_raw() {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        self.follow(Connection::new(stream)).await
+        self.follow(BufReader::new(stream)).await
     }
 
-    async fn follow_http(&mut self, client: &mut Client, max_lag: u64) -> io::Result<()> {
-        match client.get("/routing").await? {
-            (200, body) => self.follow(body).await,
-            (404, _) => {
-                for _ in 0..LEGACY_POLLS {
-                    self.tell(Ok(legacy::poll(client, max_lag).await?)).await;
-                    sleep(RETRY_INTERVAL).await;
-                }
-                Ok(())
-            }
-            (status, _) => Err(io::Error::other(format!("the response has HTTP status {status}"))),
+    async fn follow_http(&mut self, client: &mut Client) -> io::Result<()> {
+        let response = client.get("/routing").await?;
+        match response.status().as_u16() {
+            200 => self.follow(http::stream(response)).await,
+            404 => Err(io::Error::other("it is no node of biha 0.7.0 or later, because it has no /routing")),
+            status => Err(io::Error::other(format!("the response has HTTP status {status}"))),
         }
     }
 
     /// Reads server-sent events. A node ends a stream after an hour, or after one report if it has too many, so the last report stays
     /// valid until the next connection fails.
-    async fn follow(&mut self, mut events: Connection) -> io::Result<()> {
+    async fn follow(&mut self, mut events: impl AsyncBufRead + Unpin) -> io::Result<()> {
         let mut has_reported = false;
         loop {
-            let line = match next_line(&mut events).await {
+            let line = match timeout(SILENCE_TIMEOUT, http::line(&mut events)).await? {
                 Ok(Some(line)) => line,
                 Ok(None) if has_reported => return Ok(()),
                 Ok(None) => return Err(not_a_node()),

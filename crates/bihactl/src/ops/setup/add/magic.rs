@@ -117,9 +117,8 @@ fn query_command() -> hint::CommandLine {
 
 /// Refuses a string from before a rotation of the certificate authority, with which the members would not accept the new node.
 pub fn check_authority(leader: &mut Client, magic: &Magic) -> Result<()> {
-    // Releases without this function do not rotate.
     let query = "SELECT pg_read_binary_file('pg_biha/ca.crt', 0, 1000000, true) \
-                 WHERE to_regprocedure('biha.rotation()') IS NOT NULL AND current_setting('biha.use_ssl', true) = 'on'";
+                 WHERE current_setting('biha.use_ssl', true) = 'on'";
     let current: Option<Vec<u8>> = leader.query_opt(query, &[])?.and_then(|row| row.get(0));
     match current.is_some_and(|pem| {
         certs::are_outdated(&magic.ca_certificate, &String::from_utf8_lossy(&pem), magic.cluster)

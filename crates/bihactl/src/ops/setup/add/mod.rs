@@ -34,7 +34,7 @@ use crate::local_server::{LocalServer, debian};
 use crate::plan::{self, CopyOf, Finish, Follower, NodeSpec, Step};
 use crate::reachability::NewNode;
 use crate::settings::{further_node, referee_node};
-use crate::sql::{Client, ClusterView, Login, ServerFiles, mode_name};
+use crate::sql::{Client, ClusterView, Login, mode_name};
 use crate::steps::{Addition, CommandLine, Leader, Secrets, Work, next_settings, try_start};
 use crate::undo::Undo;
 use crate::{files, ui};
@@ -154,7 +154,9 @@ fn add(args: &AddOptions) -> Result<()> {
     checks::tools(&mut findings, &server.tools, &server.tools.missing_files());
     if args.convert_standby {
         checks::existing_directory(&mut findings, &dir, &server.tools);
-    } else if args.backup.from_backup.is_none() && !debian::is_unused(&dir, &server.tools)? {
+    } else if args.backup.from_backup.is_none()
+        && !crate::local_server::is_unused_debian_cluster(&dir, &server.tools)?
+    {
         shared::new_directory(&mut findings, &dir);
     }
     shared::check_start(&mut findings, &args.node, &dir, &server, args.no_restart);
@@ -243,7 +245,6 @@ fn check_cluster(
         facts.check(&mut findings, &local.server.tools, local.node.id, is_standby);
     }
     if is_referee {
-        referee::check_leader(&mut findings, client)?;
     } else if args.convert_standby {
         facts.check_standby(&mut findings, &local.server.tools, &local.dir)?;
     } else if args.backup.from_backup.is_none() {
@@ -301,10 +302,7 @@ fn join(args: &AddOptions, local: LocalNode, magic: Magic, cluster: JoinedCluste
         additions.push(crate::ops::setup::standby::resumption_of_archiving());
     }
     let copies_follower = |step: &Step| matches!(step, Step::BaseBackup(copy) if copy.follower.is_some());
-    if (args.is_restored || steps.iter().any(copies_follower))
-        && origin != FilesOrigin::Own
-        && ServerFiles::can_be_read(&mut cluster.leader.client.borrow_mut())?
-    {
+    if (args.is_restored || steps.iter().any(copies_follower)) && origin != FilesOrigin::Own {
         steps = plan::with_leaders_configuration(steps, Step::ReplaceSettings);
     }
     if origin == FilesOrigin::Leader {
@@ -386,7 +384,7 @@ fn files_origin(args: &AddOptions, server: &LocalServer, leader: &mut Client) ->
     {
         return Ok(FilesOrigin::Data);
     }
-    let keeps_own = is_existing || args.node.config_file.is_some() || !ServerFiles::can_be_read(leader)?;
+    let keeps_own = is_existing || args.node.config_file.is_some();
     Ok(if keeps_own { FilesOrigin::Own } else { FilesOrigin::Leader })
 }
 

@@ -6,10 +6,8 @@ use anyhow::Result;
 use biha_core::Mode;
 
 use super::AddOptions;
-use crate::checks::Findings;
-use crate::hint::bihactl;
 use crate::outcome::{Advice, refused};
-use crate::sql::{Client, Login, os_user, server_error};
+use crate::sql::{Login, os_user};
 
 /// Refuses options that make no sense for a referee.
 pub fn check_options(args: &AddOptions) -> Result<()> {
@@ -28,21 +26,6 @@ pub fn check_options(args: &AddOptions) -> Result<()> {
         }
         Mode::Referee | Mode::RefereeWithWal => Ok(()),
     }
-}
-
-/// Checks that the leader knows referees. Version 0.1.0 does not, and lacks this setting.
-pub fn check_leader(findings: &mut Findings, client: &mut Client) -> Result<()> {
-    let row = client.query_one("SELECT current_setting('biha.waiting_settings', true) IS NULL", &[]);
-    if row.map_err(|e| server_error(&e))?.get(0) {
-        findings.error(
-            "the leader runs biha 0.1.0, which does not support referees",
-            format!(
-                "Update biha on every node and restart them (on a member's host: {}), then repeat this.",
-                bihactl("restart --rolling").elsewhere()
-            ),
-        );
-    }
-    Ok(())
 }
 
 /// Arguments of initdb. The databases hold a few names only, so any locale does.

@@ -10,7 +10,7 @@ use rustix::process::geteuid;
 use tokio_postgres::error::SqlState;
 
 use crate::checks::Findings;
-use crate::conf::{BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, clean_auto_conf, is_per_node};
+use crate::conf::{BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, is_per_node};
 use crate::datadir::{DataDir, control};
 use crate::hint::{self, bihactl};
 use crate::render::bytes;
@@ -243,11 +243,6 @@ pub fn conf(client: &mut Client) -> Result<BihaConf> {
 
 /// ALTER SYSTEM and the lines after the include override `conf` on the leader, but would not do so on the new node.
 fn overriding_settings(client: &mut Client, conf: &BihaConf) -> Result<Vec<(String, String)>, SqlError> {
-    if !ServerFiles::can_be_read(client)? {
-        let auto_conf = ServerFiles::content(client, "postgresql.auto.conf")?;
-        let (_, overriding) = clean_auto_conf(&auto_conf, &conf.names());
-        return Ok(overriding);
-    }
     let lines = ServerFiles::read(client)?.settings;
     let later = lines.iter().skip_while(|line| !line.file.ends_with(BIHA_CONF_FILE));
     let is_operators = |file: &Path| !file.ends_with(BIHA_CONF_FILE) && !file.ends_with(CLUSTER_CONF_FILE);

@@ -8,7 +8,7 @@ use crate::checks::{self, Findings};
 use crate::conf::{self};
 use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
-use crate::local_server::debian::{self, DebianCluster};
+use crate::local_server::debian::DebianCluster;
 use crate::ops::setup::{shared, workers};
 use crate::plan::{self, Finish};
 use crate::settings::{ServerSettings, first_node};
@@ -27,7 +27,7 @@ pub(super) fn run(
     let cluster = DebianCluster::of(&dir.path);
     let port = args.node.server_port(cluster.as_ref().and_then(DebianCluster::port))?;
     let node = node_spec(args, port)?;
-    if !debian::is_unused(dir, &server.tools)? {
+    if !crate::local_server::is_unused_debian_cluster(dir, &server.tools)? {
         checks::new_directory(&mut findings, dir);
     }
     checks::ports(&mut findings, node.port, node.biha_port, false);

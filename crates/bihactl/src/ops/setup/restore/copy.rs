@@ -46,7 +46,7 @@ impl Restoration<'_> {
             | DirectoryState::Off { .. } => None,
         });
         let Some(mark) = mark.transpose()? else {
-            if !debian::is_unused(&dir, &server.tools)? {
+            if !crate::local_server::is_unused_debian_cluster(&dir, &server.tools)? {
                 shared::new_directory(&mut findings, &dir);
             }
             return findings.report().map(|()| None);

@@ -86,7 +86,7 @@ pub fn run(args: &Restore) -> Result<()> {
             tracks_commit_timestamps,
         },
     };
-    let can_resume = work.has_usable_copy(&args.recovery, &leader)?;
+    let can_resume = work.has_usable_copy(&args.recovery, &leader.server.tools, leader.term)?;
     if !can_resume && !args.dry_run {
         work.clear(&leader.server)?;
     }

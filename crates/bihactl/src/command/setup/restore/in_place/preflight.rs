@@ -24,7 +24,6 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const SUPERUSER: &str = "SELECT rolname::text FROM pg_roles WHERE oid = 10";
-const IS_SUPPORTED: &str = "SELECT to_regprocedure('biha.install_restore(integer, integer)') IS NOT NULL";
 /// The slots of the members, and the slot that PostgreSQL creates for itself, come back automatically.
 const SLOTS: &str = "\
 SELECT slot_name::text FROM pg_replication_slots WHERE NOT temporary AND slot_name !~ '^(biha_node_|pg_conflict_detection$)' ORDER BY 1";
@@ -58,10 +57,6 @@ pub fn check(args: &Restore, work: &Work) -> Result<Leader> {
     let mut member = member_login.connect()?;
     let (view, mut findings) = await_members(&mut member, work)?;
     findings.report()?;
-    if !member.query_one(IS_SUPPORTED, &[])?.get::<_, bool>(0) {
-        return Err(refused("this cluster does not support a restore in place yet")
-            .hint("Update biha on every node and restart them, then on the leader, in database biha_db: ALTER EXTENSION biha UPDATE"));
-    }
 
     let superuser = match &args.username {
         Some(name) => name.clone(),

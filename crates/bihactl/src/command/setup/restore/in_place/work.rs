@@ -10,13 +10,13 @@ use biha_io::record::{Class, Record};
 use biha_pgdata::{paths, tablespaces};
 use serde::{Deserialize, Serialize};
 
-use super::preflight::Leader;
 use crate::datadir::{self, DataDir};
 use crate::local_server::{LocalServer, control};
 use crate::node_files::NodeFiles;
 use crate::ops::setup::options::Recovery;
 use crate::outcome::{Advice, refused};
 use crate::steps::restore_mark::Mark;
+use crate::tools::Tools;
 use crate::wal::target::Target;
 use crate::{files, hint, report, ui};
 
@@ -109,7 +109,7 @@ impl Work {
     }
 
     /// Whether an earlier run of this restore has left a copy with which this run can continue.
-    pub fn has_usable_copy(&self, recovery: &Recovery, leader: &Leader) -> Result<bool> {
+    pub fn has_usable_copy(&self, recovery: &Recovery, tools: &Tools, term: Timeline) -> Result<bool> {
         let Some(journal) = self.read_journal()?.filter(|journal| journal.is_for(recovery)) else {
             return Ok(false);
         };
@@ -119,7 +119,7 @@ impl Work {
         }
         let is_recovered = mark.begun && !DataDir::probe(&self.copy())?.recovery;
         // Elections may have used the number of the copy's timeline since.
-        Ok(!is_recovered || leader.server.tools.control_data(&self.copy())?.timeline()? > leader.term)
+        Ok(!is_recovered || tools.control_data(&self.copy())?.timeline()? > term)
     }
 
     /// The working directories on all file systems of the database, as far as they exist.

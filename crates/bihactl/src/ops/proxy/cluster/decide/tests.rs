@@ -72,7 +72,7 @@ fn leaderless(node: u32, members: &[u32], state: MemberState) -> RoutingReport {
 /// The report with a newer member list, which lacks a node.
 fn without(node: u32, epoch: u32, mut report: RoutingReport) -> RoutingReport {
     report.members.retain(|member| member.id.0 != node);
-    RoutingReport { version: Some(Version { epoch, term: Term(5), seq: 2 }), ..report }
+    RoutingReport { version: Version { epoch, term: Term(5), seq: 2 }, ..report }
 }
 
 fn foreign(node: u32) -> RoutingReport {
@@ -171,15 +171,4 @@ fn a_removed_or_evicted_node_does_not_win_with_a_higher_term() {
         assert!(proxy.ends(&stale));
         assert_eq!(proxy.hears(&[report(3, 3, 10)]).writer(), None);
     }
-}
-
-#[test]
-fn nodes_of_an_older_release_are_followed_without_a_version() {
-    let old = |report| RoutingReport { version: None, ..report };
-    let mut proxy = Proxy::new();
-    assert_eq!(proxy.hears(&[old(report(1, 1, 5)), old(report(2, 1, 5))]).writer(), Some(1));
-    let removed = RoutingReport { term: Term(9), ..leaderless(3, &[], MemberState::Lost) };
-    proxy.hears(&[old(removed), old(without(3, 0, report(1, 1, 5)))]);
-    assert_eq!((proxy.writer(), proxy.routes.servers.len()), (Some(1), 2));
-    assert_eq!(proxy.hears(&[without(3, 1, report(1, 2, 6)), old(report(2, 2, 6))]).writer(), Some(2));
 }
