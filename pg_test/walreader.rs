@@ -9,7 +9,7 @@ mod tests {
     use biha_core::{HistoryEntry, Lsn};
     use pgrx::prelude::*;
 
-    use crate::pg::walreader::{Files, Record, WalReader};
+    use crate::pg::wal::walreader::{Files, Record, WalReader};
 
     /// The timeline under which damaged copies of segments are stored. The server has no such timeline, so it does not
     /// read them.

@@ -34,7 +34,7 @@ pub extern "C-unwind" fn _PG_init() {
     // PostgreSQL also loads the library for CREATE EXTENSION, for calls of its functions, and into the sessions of a major upgrade.
     // SAFETY: this is a plain variable of this process.
     if !unsafe { pg_sys::process_shared_preload_libraries_in_progress } {
-        pg::owner_privileges::install_if_upgrading();
+        pg::sessions::owner_privileges::install_if_upgrading();
         return;
     }
     if replay::confinement::install_if_requested() {
@@ -56,7 +56,7 @@ pub extern "C-unwind" fn _PG_init() {
     board::damaged_pages::init();
     pg::probe_session::init();
     pg::log_hook::on_idle_orphan(session::exit::delay_idle_orphan);
-    pg::after_libraries::run(install_outer_hooks);
+    pg::processes::after_libraries::run(install_outer_hooks);
     lifecycle::init();
     board::leader_wal::init();
     if let Some(mismatch) = pg::internals::mismatch() {
@@ -120,7 +120,7 @@ pub extern "C-unwind" fn biha_task_main(number: pg_sys::Datum) {
         Task::Password => members::accepted_password::main(),
         Task::OwnRole => members::role::main(),
         Task::Checks => health::worker::main(agent::trial_start::would_start),
-        Task::DatabaseCheck => pg::database_check::main(argument),
+        Task::DatabaseCheck => pg::sessions::database_check::main(argument),
         Task::Autoanalyze => agent::autovacuum_backlog::main(argument),
         Task::Prewarm => agent::prewarm::worker::main(argument),
         Task::BlockRepair => agent::block_repairs::main(argument),

@@ -12,8 +12,10 @@ use pgrx::{Spi, pg_sys, spi};
 
 use crate::board;
 use crate::members::role::DATABASE;
+use crate::pg::pages::table_counters;
+use crate::pg::sessions::database_worker;
 use crate::pg::task::{Launcher, Task, Urgency};
-use crate::pg::{database_worker, recovery, settings, table_counters};
+use crate::pg::{recovery, settings};
 use crate::settings::guc;
 
 /// The names of the steps in a worker's argument.

@@ -17,10 +17,12 @@ use crate::hooks::runs;
 use crate::members::block_repair::{self, Reasons};
 use crate::members::call;
 use crate::members::psql::Psql;
-use crate::pg::block::{self, Fork, Place, Stored};
-use crate::pg::block_range::BlockRange;
+use crate::pg::clock;
+use crate::pg::pages::block::{self, Fork, Place, Stored};
+use crate::pg::pages::block_range::BlockRange;
+use crate::pg::pages::{catalog_files, relation};
+use crate::pg::sessions::database_worker;
 use crate::pg::task::{Launcher, Task, Urgency};
-use crate::pg::{catalog_files, clock, database_worker, relation};
 use crate::settings::guc;
 
 /// How long a worker may take, and how long a follower waits for the leader.

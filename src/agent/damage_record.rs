@@ -6,7 +6,7 @@ use biha_io::record::{Class, Record};
 
 use crate::board::damaged_pages;
 use crate::files::paths;
-use crate::pg::block_range::BlockRange;
+use crate::pg::pages::block_range::BlockRange;
 
 const RECORD: Record<Vec<BlockRange>> = Record::json(paths::DAMAGED_PAGES, Class::Evidence);
 

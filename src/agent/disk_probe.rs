@@ -16,7 +16,8 @@ use pgrx::{log, warning};
 
 use super::space_watch::SpaceWatch;
 use crate::files::{free_bytes, lacks_inodes, paths};
-use crate::pg::{clock, worker};
+use crate::pg::clock;
+use crate::pg::processes::worker;
 use crate::settings::guc;
 use crate::{board, wal};
 

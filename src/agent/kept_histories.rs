@@ -7,7 +7,7 @@ use std::{fs, iter};
 
 use biha_core::Timeline;
 
-use crate::pg::wal_page;
+use crate::pg::wal::wal_page;
 use crate::wal::{history, history_copy};
 
 /// The number of recent timelines whose files are kept. Each file repeats its ancestors, so all files could take much memory.

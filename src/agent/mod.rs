@@ -46,8 +46,9 @@ use crate::files::{pause_point, referee, standby_signal};
 use crate::health;
 use crate::hooks::callbacks::Callbacks;
 use crate::hooks::event_command;
+use crate::pg::processes::{postmaster, scheduler, wait, worker};
 use crate::pg::task::{Launcher, Task, shortage};
-use crate::pg::{postmaster, process, recovery, scheduler, wait, worker, xlog};
+use crate::pg::{process, recovery, xlog};
 use crate::settings::log_level::AGENT;
 use crate::wal::{rate, report};
 

@@ -3,7 +3,7 @@
 use biha_core::{Diagnostic, DiagnosticKind, OrderId};
 
 use crate::board;
-use crate::pg::wait;
+use crate::pg::processes::wait;
 
 /// The error of an order that was abandoned while it waited. This is routine, so it is not logged.
 pub fn superseded() -> Diagnostic {

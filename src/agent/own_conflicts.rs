@@ -3,7 +3,8 @@
 //! On a standby, a session that waits for a table's lock waits for replay. If replay in turn waits for that session's snapshot, PostgreSQL
 //! detects no deadlock, and both wait until `max_standby_streaming_delay` has passed.
 
-use crate::pg::{activity, backends, recovery};
+use crate::pg::recovery;
+use crate::pg::sessions::{activity, backends};
 
 /// To be called once a second. The sessions of applications are left to PostgreSQL.
 pub fn resolve() {

@@ -10,7 +10,7 @@ use pgrx::warning;
 use super::replaced_expiry::{Expiry, Policy};
 use crate::board;
 use crate::files::disk_usage::DiskUsage;
-use crate::pg::worker;
+use crate::pg::processes::worker;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);

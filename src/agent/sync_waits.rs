@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 use biha_core::{Lsn, Millis};
 
 use crate::board;
-use crate::pg::{backends, clock, recovery, settings, xlog};
+use crate::pg::sessions::backends;
+use crate::pg::{clock, recovery, settings, xlog};
 
 /// The WAL senders read the setting each for itself, so this is repeated for a while.
 const PERIOD: Duration = Duration::from_millis(50);

@@ -22,8 +22,9 @@ use pgrx::GucFlags;
 use crate::agent::slots::kept_logical;
 use crate::files::paths;
 use crate::lifecycle::trial::{ACCEPTS_MISMATCH, CHECKS_MAPS, PROOF, Running, VARIABLE};
+use crate::pg::processes::{exec, postmaster, wait};
 use crate::pg::shown_setting::Shown;
-use crate::pg::{exec, internals, postmaster, settings, wait};
+use crate::pg::{internals, settings};
 use crate::settings::client_rules::RuleFile;
 use crate::settings::{guc, programs};
 

@@ -7,7 +7,8 @@ use biha_core::{Lsn, Position};
 use pgrx::{PGRXSharedMemory, PgAtomic, pg_guard, pg_shmem_init};
 
 use crate::pg::intercept::{receiver_view, server_tls};
-use crate::pg::{compat, postmaster, process, recovery, settings};
+use crate::pg::processes::postmaster;
+use crate::pg::{compat, process, recovery, settings};
 
 /// What the agent tells others, and what it is told. No two of these values have to agree exactly, so atomics are enough.
 /// An assign hook of the startup process, which must not wait for a lock, writes some of them.

@@ -10,7 +10,9 @@ use std::sync::atomic::{AtomicI32, AtomicPtr, AtomicU8, AtomicU64, AtomicUsize};
 use biha_core::Millis;
 use pgrx::{PgSharedMemoryInitialization, pg_shmem_init, pg_sys};
 
-use crate::pg::{activity, clock, postmaster, process};
+use crate::pg::processes::postmaster;
+use crate::pg::sessions::activity;
+use crate::pg::{clock, process};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::SeqCst};
 use once_cell::sync::OnceCell;
 use pgrx::PgSqlErrorCode;
 
-use crate::pg::block::{self, Fork, Place};
-use crate::pg::block_range::BlockRange;
 use crate::pg::log_hook::{self, Condition};
-use crate::pg::sharedpage::{self, Shareable};
+use crate::pg::pages::block::{self, Fork, Place};
+use crate::pg::pages::block_range::BlockRange;
+use crate::pg::processes::sharedpage::{self, Shareable};
 
 /// How many are kept. When all slots are used, a new entry replaces an earlier one.
 const SLOTS: usize = 64;

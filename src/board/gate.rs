@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering::S
 use biha_core::Millis;
 use pgrx::{PGRXSharedMemory, PgAtomic, pg_shmem_init};
 
-use crate::pg::mutex::RobustMutex;
-use crate::pg::{clock, postmaster};
+use crate::pg::clock;
+use crate::pg::processes::mutex::RobustMutex;
+use crate::pg::processes::postmaster;
 
 /// What a session must know to confirm a commit. The controller writes it and every session reads it at each commit:
 /// these are atomics because a lock would make all commits of the server wait for each other.

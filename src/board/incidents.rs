@@ -13,7 +13,7 @@ use pgrx::{PgLwLock, pg_shmem_init};
 use serde::{Deserialize, Serialize};
 
 use super::shared::{Shared, SharedValue};
-use crate::pg::wait;
+use crate::pg::processes::wait;
 
 /// The most that the codec encodes.
 const SIZE: usize = biha_core::wire::MAX_BODY;

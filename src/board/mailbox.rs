@@ -7,7 +7,8 @@ use pgrx::{PGRXSharedMemory, PgLwLock, pg_shmem_init};
 
 use super::latches;
 use super::shared::Encoded;
-use crate::pg::{postmaster, process};
+use crate::pg::process;
+use crate::pg::processes::postmaster;
 
 /// Commands that may wait at the same time.
 pub const SLOTS: usize = 16;

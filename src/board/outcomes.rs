@@ -12,7 +12,7 @@ use biha_health::clients::{Attempt, Cause, Database, FAILURE_LIFETIME, Failures}
 use once_cell::sync::OnceCell;
 
 use crate::pg::clock;
-use crate::pg::sharedpage::{self, Shareable};
+use crate::pg::processes::sharedpage::{self, Shareable};
 
 const DATABASES: usize = 2048;
 /// In how many consecutive slots a database can be.

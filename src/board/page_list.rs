@@ -8,7 +8,7 @@ use biha_core::wire::{self, MAX_BODY};
 use once_cell::sync::OnceCell;
 use pgrx::{PGRXSharedMemory, PgLwLock};
 
-use crate::pg::sharedpage;
+use crate::pg::processes::sharedpage;
 
 /// Each page follows its length.
 const LENGTH: usize = size_of::<u32>();

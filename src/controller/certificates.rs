@@ -7,7 +7,7 @@ use pgrx::warning;
 use super::Controller;
 use crate::board::counts;
 use crate::files::certificates::CertificateFiles;
-use crate::pg::worker::ThreadJob;
+use crate::pg::processes::worker::ThreadJob;
 use crate::settings::guc;
 use crate::settings::log_level::CHANNEL;
 

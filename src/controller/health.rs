@@ -14,7 +14,8 @@ use super::{Controller, server};
 use crate::board::{self, Status};
 use crate::health::durability::Observations;
 use crate::health::{self, view};
-use crate::pg::{activity, clock, internals, xact};
+use crate::pg::sessions::activity;
+use crate::pg::{clock, internals, xact};
 use crate::settings::guc;
 
 /// An unchanged report is repeated after so many ms, and forgotten after three times as many.

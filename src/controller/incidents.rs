@@ -22,7 +22,8 @@ use pgrx::warning;
 use super::Controller;
 use crate::board::incidents::Published;
 use crate::board::{self, Status};
-use crate::pg::{clock, worker};
+use crate::pg::clock;
+use crate::pg::processes::worker;
 use crate::settings::guc;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -52,8 +52,10 @@ use self::wal_marks::MarksWriter;
 use crate::board::{self, counts};
 use crate::files::{paths, referee, state_files};
 use crate::lifecycle::{self, MissingSpace};
+use crate::pg::processes::{postmaster, scheduler, worker};
 use crate::pg::report::ToPostgres;
-use crate::pg::{clock, postmaster, process, random, scheduler, status, worker};
+use crate::pg::wal::status;
+use crate::pg::{clock, process, random};
 use crate::session::gate::drain::drain;
 use crate::settings::{guc, shadows};
 

@@ -17,7 +17,8 @@ use crate::board::{self, Status};
 use crate::files::certificates::CertificateFiles;
 use crate::files::paths;
 use crate::members::role;
-use crate::pg::{clock, worker};
+use crate::pg::clock;
+use crate::pg::processes::worker;
 use crate::settings::guc;
 
 /// How often the keeper looks for an edit of the password file.

@@ -10,7 +10,8 @@ use crate::agent::receive::receiver::synchronous_standby_names;
 use crate::board;
 use crate::files::referee;
 use crate::lifecycle;
-use crate::pg::{clock, settings, slots, status, walsender, xact};
+use crate::pg::wal::{slots, status, walsender};
+use crate::pg::{clock, settings, xact};
 use crate::session::gate::max_loss;
 use crate::settings::guc;
 

@@ -10,7 +10,9 @@ use biha_io::NetEvent;
 use pgrx::{pg_guard, pg_sys};
 
 use super::Controller;
-use crate::pg::{backends, clock, postmaster, process, wait, worker};
+use crate::pg::processes::{postmaster, wait, worker};
+use crate::pg::sessions::backends;
+use crate::pg::{clock, process};
 use crate::{board, lifecycle};
 
 /// How long the process waits for its last event to be written to the history file: the disk may hang.

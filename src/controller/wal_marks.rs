@@ -6,7 +6,7 @@ use std::sync::mpsc::{self, SyncSender};
 use biha_core::{HardState, WalMarks};
 use biha_io::StateFiles;
 
-use crate::pg::worker;
+use crate::pg::processes::worker;
 
 /// The controller's end of the thread.
 pub(super) struct MarksWriter {

@@ -11,7 +11,8 @@ use biha_core::{Diagnostic, failure};
 
 use crate::files::{self, paths};
 use crate::pg::intercept::config_files::{self, Line};
-use crate::pg::{postmaster, settings};
+use crate::pg::processes::postmaster;
+use crate::pg::settings;
 use crate::settings::parameters::Values;
 
 /// The last parameter of the file.

@@ -11,7 +11,7 @@ use biha_core::parameters::{RULE_MARKERS, rule_block};
 use biha_core::{Diagnostic, failure};
 
 use crate::files;
-use crate::pg::postmaster;
+use crate::pg::processes::postmaster;
 use crate::settings::client_rules::{MEMBER_ROLE, RuleFile};
 use crate::settings::parameters::Parameters;
 

@@ -17,7 +17,7 @@ use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
 use crate::files::{self, cluster_conf, paths};
 use crate::pg::intercept::config_files::{self, Line};
-use crate::pg::postmaster;
+use crate::pg::processes::postmaster;
 use crate::pg::report::ToPostgres;
 
 /// The parameters that no other file may override: a voter that still received WAL could lose acknowledged commits.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{self, Command};
 
 use crate::files::paths;
-use crate::pg::signal;
+use crate::pg::processes::signal;
 
 /// Shell script that stops before it executes its arguments. `$0` is the file for the process ID.
 const STOP_BEFORE_EXEC: &str = r#"echo $$ >"$0" && kill -s STOP $$; exec "$@""#;

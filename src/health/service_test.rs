@@ -15,7 +15,9 @@ use crate::files::referee;
 use crate::members::call::{Member, Waiter};
 use crate::members::logins;
 use crate::members::psql::PsqlError;
-use crate::pg::{recovery, wait, walreceiver, walsender};
+use crate::pg::processes::wait;
+use crate::pg::recovery;
+use crate::pg::wal::{walreceiver, walsender};
 use crate::settings::guc;
 
 /// The timeout of a login and of an HTTP request.

@@ -10,7 +10,8 @@ use biha_core::Diagnostic;
 
 use crate::files::paths;
 use crate::pg::intercept::config_files;
-use crate::pg::{mappings, postmaster, settings};
+use crate::pg::processes::{mappings, postmaster};
+use crate::pg::settings;
 
 /// Makes a trial start. Returns whether the server would start, or why that is unknown.
 pub type Trial = fn() -> Result<bool, Diagnostic>;

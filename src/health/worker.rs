@@ -19,9 +19,11 @@ use crate::board::checks_worker::shared;
 use crate::board::health::Checks;
 use crate::board::{self, Status};
 use crate::members::role::DATABASE;
+use crate::pg::processes::{wait, worker};
 use crate::pg::progress::Scan;
+use crate::pg::sessions::{backends, database_check, quiet_session};
 use crate::pg::task::{Launcher, Task, Urgency, shortage};
-use crate::pg::{backends, clock, database_check, process, quiet_session, recovery, wait, worker};
+use crate::pg::{clock, process, recovery};
 
 /// How often all checks run.
 const INTERVAL: Duration = Duration::from_secs(15);

@@ -19,9 +19,10 @@ use crate::board::health::Reporter;
 use crate::board::{self, Status};
 use crate::hooks::runs;
 use crate::hooks::shell::{self, End, expand, word};
+use crate::pg::process;
+use crate::pg::processes::{wait, worker};
 use crate::pg::report::ToPostgres;
 use crate::pg::task::{Launcher, Urgency};
-use crate::pg::{process, wait, worker};
 use crate::settings::guc;
 
 /// How long a command may run. One that hangs would otherwise keep the next change from being reported.

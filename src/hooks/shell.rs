@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use biha_core::Millis;
 
 use crate::members::libpq_environment;
-use crate::pg::{exec, signal, wait, worker};
+use crate::pg::processes::{exec, signal, wait, worker};
 
 /// How long the last output of a command that has ended may take on its way into the log.
 const LAST_OUTPUT: Duration = Duration::from_secs(1);

@@ -20,11 +20,13 @@ use super::start::origin_limit;
 use crate::files::fault;
 use crate::lifecycle::messages::{log, warn_could_not};
 use crate::lifecycle::repair::rewind::{self, HalfRewound};
-use crate::lifecycle::repair::source_server::Failure;
-use crate::lifecycle::repair::{reclone, restore, site_turn, unreplayed_wal};
+use crate::lifecycle::repair::source::server::Failure;
+use crate::lifecycle::repair::source::site_turn;
+use crate::lifecycle::repair::{reclone, restore, unreplayed_wal};
 use crate::lifecycle::{POSTMASTER_STATE, PostmasterState, failed_start, server_lock};
 use crate::pg::control::{self, ControlFile, State};
-use crate::pg::{postmaster, recovery, signal};
+use crate::pg::processes::{postmaster, signal};
+use crate::pg::recovery;
 use crate::settings::guc;
 use crate::web::StandIn;
 

@@ -28,7 +28,6 @@ use pgrx::prelude::*;
 
 use self::messages::report;
 pub use self::repair::disk_space::MissingSpace;
-pub use self::repair::source_server::slot_statements;
 use self::repair::{result, resume};
 pub use self::restart::archiver::STALL_TIMEOUT as ARCHIVER_STALL_TIMEOUT;
 use self::restart::reexec::Image;
@@ -39,8 +38,10 @@ pub use self::start::{minimum_settings, trial, worker_places};
 use crate::board;
 use crate::board::verification::{RepairCheck, set_repair_check};
 use crate::files::{paths, secrets};
+pub use crate::lifecycle::repair::source::server::slot_statements;
 use crate::pg::intercept::{config_files, receiver_view, redo};
-use crate::pg::{postmaster, sharedpage, status};
+use crate::pg::processes::{postmaster, sharedpage};
+use crate::pg::wal::status;
 use crate::settings::guc;
 use crate::wal::footprint::Footprint;
 

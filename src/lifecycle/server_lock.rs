@@ -18,8 +18,8 @@ use pgrx::prelude::*;
 
 use super::messages::{log, report};
 use crate::files::{paths, remove_file};
-use crate::pg::file_lock::FileLock;
-use crate::pg::postmaster;
+use crate::pg::processes::file_lock::FileLock;
+use crate::pg::processes::postmaster;
 
 static LOCK: OnceCell<FileLock> = OnceCell::new();
 

@@ -12,9 +12,10 @@ use postgres_protocol::password::scram_sha_256;
 use super::role::{DATABASE, ROLE};
 use crate::board;
 use crate::files::referee;
-use crate::pg::scram::is_verifier_of;
+use crate::pg::recovery;
+use crate::pg::sessions::scram::is_verifier_of;
+use crate::pg::sessions::{database_worker, role_password};
 use crate::pg::task::{Launcher, Task, Urgency};
-use crate::pg::{database_worker, recovery, role_password};
 
 const VERIFIER: &str = "SELECT (SELECT rolpassword FROM pg_catalog.pg_authid \
      WHERE rolname OPERATOR(pg_catalog.=) 'biha_replication_user')";

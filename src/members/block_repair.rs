@@ -23,8 +23,9 @@ use crate::board::{self, Status};
 use crate::members::block_state::BlockState;
 use crate::members::call;
 use crate::members::replaced_pages;
-use crate::pg::block::{self, Fork, Page, Place, Stored};
-use crate::pg::{heap_page, recovery, xlog};
+use crate::pg::pages::block::{self, Fork, Page, Place, Stored};
+use crate::pg::pages::heap_page;
+use crate::pg::{recovery, xlog};
 
 /// How long a member may take to replay what the leader has written by now. It is a bit less than [`QUERY_TIMEOUT`].
 const REPLAY: &str = "25 s";

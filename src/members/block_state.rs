@@ -6,7 +6,7 @@
 use biha_core::Lsn;
 
 use crate::board::damaged_pages;
-use crate::pg::block::{self, Locked, Page, Place, Stored};
+use crate::pg::pages::block::{self, Locked, Page, Place, Stored};
 
 /// The state of a block on this server at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,12 +7,12 @@ use biha_core::{ClusterConfig, Mode, NodeId};
 use super::conninfo;
 use super::psql::{Psql, PsqlError};
 use super::request::{Request, Statements};
-use crate::pg::wait;
+use crate::pg::processes::wait;
 use crate::settings::guc;
 
 const THREAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Who waits for an answer. An exiting postmaster runs the same requests through `lifecycle/repair/source_server.rs`, because it must
+/// Who waits for an answer. An exiting postmaster runs the same requests through `lifecycle/repair/source/server.rs`, because it must
 /// also obey the operator's signals and keep a log.
 pub enum Waiter<'a> {
     /// A process that waits on its latch, and stops waiting when this function returns true.

@@ -12,7 +12,8 @@ use biha_core::{
 
 use crate::board;
 use crate::files::{paths, secrets};
-use crate::pg::{compat, postmaster};
+use crate::pg::compat;
+use crate::pg::processes::postmaster;
 use crate::settings::guc;
 
 /// For the WAL receiver. Its keepalives and `tcp_user_timeout` limit how long it waits for a leader that has gone

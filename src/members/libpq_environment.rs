@@ -7,7 +7,8 @@
 use std::env;
 use std::ffi::OsString;
 
-use crate::pg::{compat, exec};
+use crate::pg::compat;
+use crate::pg::processes::exec;
 
 /// What goes into connections whose connection string does not say otherwise, in the order of libpq's manual. biha's strings name
 /// host, port, database, user, password file and the use of encryption. PostgreSQL itself reads PGPORT, PGDATESTYLE and

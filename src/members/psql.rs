@@ -15,8 +15,8 @@ use std::time::Duration;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::members::conninfo;
-use crate::pg::exec::OwnedChild;
-use crate::pg::postmaster;
+use crate::pg::processes::exec::OwnedChild;
+use crate::pg::processes::postmaster;
 
 /// Why psql has given no answer.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,9 +7,9 @@ use biha_core::NodeId;
 use pgrx::{log, warning};
 
 use crate::files::replaced;
-use crate::pg::block::{Fork, Page, Place};
 use crate::pg::intercept::redo::{self, Message};
-use crate::pg::live_pages::LivePages;
+use crate::pg::pages::block::{Fork, Page, Place};
+use crate::pg::pages::live_pages::LivePages;
 use crate::pg::place::Locator;
 use crate::pg::place::RelationBlocks;
 use crate::settings::guc;

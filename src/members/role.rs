@@ -15,11 +15,12 @@ use pgrx::{Spi, log, pg_sys, spi};
 
 use crate::board;
 use crate::files::secrets;
-use crate::pg::scram::{is_verifier_of, verifier};
-use crate::pg::sharedpage;
+use crate::pg::processes::sharedpage;
+use crate::pg::sessions::database_worker;
+use crate::pg::sessions::scram::{is_verifier_of, verifier};
+use crate::pg::sessions::utility::UtilityStatement;
 use crate::pg::task::{Launcher, Task, Urgency};
-use crate::pg::utility::UtilityStatement;
-use crate::pg::{database_worker, recovery, xact};
+use crate::pg::{recovery, xact};
 
 pub const ROLE: &str = biha_io::passfile::MEMBER_ROLE;
 /// The database that it connects to.

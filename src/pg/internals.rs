@@ -6,7 +6,8 @@ use std::ptr::NonNull;
 use once_cell::sync::OnceCell;
 use pgrx::pg_sys;
 
-use super::{compat, log_hook, mappings};
+use super::{compat, log_hook};
+use crate::pg::processes::mappings;
 
 /// A lock in `MainLWLockArray` (lwlocknames.h). The indexes are the same in all supported versions.
 #[derive(Clone, Copy)]

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU16, Ordering::SeqCst};
 
 use once_cell::sync::OnceCell;
 
-use super::sharedpage::{self, Shareable};
+use crate::pg::processes::sharedpage::{self, Shareable};
 
 /// The probe's local port; 0 if it has no connection. It is not in PostgreSQL's shared memory, because a backend also logs before it has
 /// attached to that memory and after it has detached.

@@ -17,7 +17,8 @@ use pgrx::pg_sys::WaitEventTimeout::{
     WAIT_EVENT_RECOVERY_APPLY_DELAY, WAIT_EVENT_RECOVERY_RETRIEVE_RETRY_INTERVAL,
 };
 
-use super::{compat, control, postmaster};
+use super::{compat, control};
+use crate::pg::processes::postmaster;
 
 unsafe extern "C-unwind" {
     /// Declared here to be called without pgrx's error boundary: it raises no ERROR, and every statement calls it.

@@ -10,8 +10,8 @@ use biha_pgdata::tablespaces;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
-use super::postmaster::version_directory;
 use super::progress::Scan;
+use crate::pg::processes::postmaster::version_directory;
 
 /// How many files are named at most.
 const MAX_NAMED: usize = 10;

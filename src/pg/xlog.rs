@@ -8,7 +8,8 @@ use biha_core::{Lsn, Timeline};
 use pgrx::pg_sys;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 
-use crate::pg::{control, postmaster, recovery};
+use crate::pg::processes::postmaster;
+use crate::pg::{control, recovery};
 
 unsafe extern "C-unwind" {
     fn RequestCheckpoint(flags: std::ffi::c_int);

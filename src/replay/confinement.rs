@@ -12,7 +12,7 @@ use pgrx::prelude::*;
 
 use super::{commit_timestamps, database_copies, place};
 use crate::pg::intercept::redo;
-use crate::pg::postmaster::{data_directory, version_directory};
+use crate::pg::processes::postmaster::{data_directory, version_directory};
 use crate::pg::report::ToPostgres;
 
 /// Installs the hooks if bihactl has started this server for a recovery, and returns whether it has. Called in `_PG_init`.

@@ -24,10 +24,11 @@ use pgrx::prelude::*;
 use crate::files::{fault, paths};
 use crate::pg::control::{self, ControlFile};
 use crate::pg::intercept::redo;
+use crate::pg::pages::wal_effects::{Decoded, DirectoryCopy};
+use crate::pg::pages::{block, heap_page};
 use crate::pg::place::Place;
 use crate::pg::report::ToPostgres;
-use crate::pg::wal_effects::{Decoded, DirectoryCopy};
-use crate::pg::{block, heap_page, xlog};
+use crate::pg::xlog;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A restartpoint can fail, for example on a full disk.

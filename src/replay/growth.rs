@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use super::{RESERVE, wait};
 use crate::files::{free_bytes, lacks_inodes};
-use crate::pg::block::{self, Place};
-use crate::pg::live_pages::block_count;
-use crate::pg::postmaster::version_directory;
+use crate::pg::pages::block::{self, Place};
+use crate::pg::pages::live_pages::block_count;
+use crate::pg::pages::wal_effects::Decoded;
+use crate::pg::processes::postmaster::version_directory;
 use crate::pg::recovery;
-use crate::pg::wal_effects::Decoded;
 
 /// With so much free space, a tablespace is not checked again for the interval.
 const AMPLE: u64 = 1 << 30;

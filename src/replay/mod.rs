@@ -32,7 +32,7 @@ pub use self::wait::may_lead;
 use crate::board::verification::{RepairCheck, set_repair_check};
 use crate::files;
 use crate::pg::intercept::redo;
-use crate::pg::postmaster::version_directory;
+use crate::pg::processes::postmaster::version_directory;
 
 /// Number of the tablespace `pg_default`, which is the directory `base`.
 const DEFAULT_TABLESPACE: u32 = 1663;

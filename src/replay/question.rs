@@ -12,7 +12,7 @@ use crate::files::{free_bytes, space};
 use crate::members::psql::PsqlError;
 use crate::pg::checked_setting::Checked;
 use crate::pg::client::Client;
-use crate::pg::postmaster::version_directory;
+use crate::pg::processes::postmaster::version_directory;
 use crate::pg::settings;
 use crate::settings::guc;
 

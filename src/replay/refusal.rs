@@ -16,7 +16,7 @@ use crate::members::psql::PsqlError;
 use crate::pg::client::acts_as_superuser;
 use crate::pg::place::database_directory;
 use crate::pg::report::ToPostgres;
-use crate::pg::utility::{NewPlace, UtilityStatement};
+use crate::pg::sessions::utility::{NewPlace, UtilityStatement};
 use crate::pg::{recovery, settings, xact, xlog};
 use crate::settings::guc;
 

@@ -8,7 +8,9 @@ use biha_core::{Diagnostic, Position, failure};
 use biha_io::unlogged::{Shutdown, UnloggedFiles};
 
 use crate::pg::control::{self, ControlFile, State};
-use crate::pg::{postmaster, recovery, unlogged_lsn};
+use crate::pg::pages::unlogged_lsn;
+use crate::pg::processes::postmaster;
+use crate::pg::recovery;
 
 fn with_files<T>(action: impl FnOnce(UnloggedFiles<'_>) -> io::Result<T>) -> io::Result<T> {
     action(UnloggedFiles { data: Path::new("."), version_directory: &postmaster::version_directory() })

@@ -12,9 +12,9 @@ use pgrx::{GucFlags, PgLogLevel, PgSqlErrorCode};
 use super::{RESERVE, make_room, missing_disk_space, own_user, unusable};
 use crate::files;
 use crate::pg::intercept::redo::{self, Record};
+use crate::pg::processes::sharedpage;
 use crate::pg::recovery;
 use crate::pg::report::ToPostgres;
-use crate::pg::sharedpage;
 use crate::pg::shown_setting::Shown;
 
 /// How often the startup process checks its signals, and after how many such checks it checks the disk.

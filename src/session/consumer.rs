@@ -16,8 +16,10 @@ use crate::board::{self, Status};
 use crate::files::referee;
 use crate::pg::intercept::sql_decoding;
 use crate::pg::intercept::wal_stream::{self, Policy};
+use crate::pg::processes::wait;
 use crate::pg::report::ToPostgres;
-use crate::pg::{clock, recovery, settings, slots as pg_slots, wait, wal_page, walreceiver, xlog};
+use crate::pg::wal::{slots as pg_slots, wal_page, walreceiver};
+use crate::pg::{clock, recovery, settings, xlog};
 use crate::wal::{history, slots};
 
 /// A consumer that has waited for so many ms is reported in the log.

@@ -11,9 +11,10 @@ use pgrx::{PgLogLevel, PgSqlErrorCode, log, pg_guard, pg_sys};
 
 use crate::board;
 use crate::files::referee;
+use crate::pg::control;
+use crate::pg::processes::worker;
 use crate::pg::report::ToPostgres;
-use crate::pg::walsender::{self, Progress};
-use crate::pg::{control, worker};
+use crate::pg::wal::walsender::{self, Progress};
 
 /// How often a WAL sender checks whether it holds up a shutdown.
 const CHECK_PERIOD: Duration = Duration::from_millis(200);

@@ -14,7 +14,8 @@ use pgrx::pg_sys;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::board::{self, clients};
-use crate::pg::{client, clock, postmaster, probe_session};
+use crate::pg::processes::postmaster;
+use crate::pg::{client, clock, probe_session};
 
 /// A server with no more sessions than this has no delay, because a new postmaster cannot start before the last exit.
 const FEW_SESSIONS: usize = 16;

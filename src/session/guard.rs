@@ -11,9 +11,9 @@ use biha_core::failure;
 use biha_core::{CLUSTER_SETTINGS, ClusterSetting};
 use pgrx::PgSqlErrorCode;
 
-use crate::pg::postmaster;
+use crate::pg::processes::postmaster;
 use crate::pg::report::ToPostgres;
-use crate::pg::utility::{AlterSystem, TakenAway, UtilityStatement};
+use crate::pg::sessions::utility::{AlterSystem, TakenAway, UtilityStatement};
 
 /// Why a setting may not be changed by ALTER SYSTEM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,7 +13,8 @@ use pgrx::PgLogLevel;
 use crate::board::outcomes::{self, ClientHistory, DatabaseOutcomes, Key};
 use crate::members::role;
 use crate::pg::log_hook::{self, Condition};
-use crate::pg::{client, recovery, settings, slots, xact};
+use crate::pg::wal::slots;
+use crate::pg::{client, recovery, settings, xact};
 use crate::settings::shadows;
 
 /// A client of an application.

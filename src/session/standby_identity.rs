@@ -8,7 +8,8 @@ use pgrx::{PgLogLevel, PgSqlErrorCode};
 
 use crate::pg::intercept::stream_start;
 use crate::pg::report::ToPostgres;
-use crate::pg::{settings, slots};
+use crate::pg::settings;
+use crate::pg::wal::slots;
 use crate::settings::shadows;
 
 /// To be called in each WAL sender, after authentication.

@@ -13,8 +13,8 @@ use pgrx::{pg_guard, pg_sys};
 use crate::files::fault;
 use crate::members::role;
 use crate::pg::client::Client;
-use crate::pg::copied_maps;
-use crate::pg::utility::{NewPlace, UtilityStatement};
+use crate::pg::pages::copied_maps;
+use crate::pg::sessions::utility::{NewPlace, UtilityStatement};
 use crate::session::{gate, guard, outcomes};
 use crate::{board, replay};
 

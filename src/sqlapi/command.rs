@@ -13,9 +13,9 @@ use super::{error_with_hint, non_negative, published_status, require};
 use crate::board;
 use crate::board::verification::{RepairCheck, set_repair_check};
 use crate::files::paths;
+use crate::pg::processes::wait;
 use crate::pg::report::ToPostgres;
 use crate::pg::text::Text;
-use crate::pg::wait;
 use crate::wal::footprint::Footprint;
 
 /// How long a session waits for the controller's answer. The controller answers every command sooner than that, so the

@@ -24,7 +24,8 @@ use pgrx::prelude::*;
 use super::commit_token::CommitToken;
 use super::{error_with_hint, invalid, require, require_member};
 use crate::pg::text::Text;
-use crate::pg::{compat, status, xact, xlog};
+use crate::pg::wal::status;
+use crate::pg::{compat, xact, xlog};
 use crate::session::gate;
 use crate::wal::history;
 

@@ -13,8 +13,8 @@ use crate::files::paths;
 use crate::members::call::{Member, Waiter};
 use crate::members::logins;
 use crate::members::request::Statements;
+use crate::pg::processes::wait;
 use crate::pg::report::ToPostgres;
-use crate::pg::wait;
 
 /// How long a member may take to answer, or to apply a step.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(20);

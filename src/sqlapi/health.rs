@@ -10,9 +10,10 @@ use super::read::sql_id;
 use super::{error_with_hint, published_status, require};
 use crate::files::disk_usage::DiskUsage;
 use crate::members::logins;
-use crate::pg::database_check::{self, DatabaseCheckResult};
+use crate::pg::processes::postmaster;
+use crate::pg::sessions::database_check::{self, DatabaseCheckResult};
+use crate::pg::settings;
 use crate::pg::text::Text;
-use crate::pg::{postmaster, settings};
 use crate::{board, files, wal};
 
 /// The free space on the disks without which the server cannot run.

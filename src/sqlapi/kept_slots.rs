@@ -4,7 +4,7 @@ use pgrx::prelude::*;
 
 use super::published_status;
 use super::read::{bigint, sql_id};
-use crate::pg::overview;
+use crate::pg::wal::overview;
 use crate::wal::{kept_slots, rate};
 
 #[pg_extern(volatile, parallel_safe)]

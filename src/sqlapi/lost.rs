@@ -7,8 +7,8 @@ use biha_core::{Diagnostic, failure};
 use pgrx::prelude::*;
 
 use super::error_with_hint;
-use crate::pg::postmaster;
-use crate::pg::walreader::{Files, Transaction, WalReader};
+use crate::pg::processes::postmaster;
+use crate::pg::wal::walreader::{Files, Transaction, WalReader};
 use crate::wal::history;
 use crate::wal::lost::{self, Set};
 

@@ -10,8 +10,8 @@ use pgrx::prelude::*;
 use super::command::submit;
 use super::{error_with_hint, invalid, node_id, non_negative, published_status, require};
 use crate::files::{paths, state_files};
-use crate::pg::status;
 use crate::pg::text::Text;
+use crate::pg::wal::status;
 
 fn valid_port(name: &str, value: Option<i32>) -> u16 {
     match u16::try_from(non_negative(name, value)) {

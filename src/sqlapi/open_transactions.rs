@@ -6,7 +6,8 @@ use pgrx::prelude::*;
 
 use super::require_member;
 use crate::board::clients::{self, Description, Session};
-use crate::pg::{clock, postmaster};
+use crate::pg::clock;
+use crate::pg::processes::postmaster;
 
 #[pg_extern(volatile, parallel_restricted)]
 #[allow(clippy::type_complexity, reason = "pgrx reads the columns from the signature")]

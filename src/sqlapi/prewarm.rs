@@ -10,7 +10,7 @@ use crate::agent::prewarm::MAX_TIMEOUT;
 use crate::agent::prewarm::hot_pages::{MAX_PAGES, all, hottest};
 use crate::agent::prewarm::load::{Load, Stop};
 use crate::files::referee;
-use crate::pg::procedure;
+use crate::pg::sessions::procedure;
 
 #[pg_extern(volatile, parallel_restricted)]
 #[allow(clippy::type_complexity, reason = "pgrx reads the columns from the signature")]

@@ -10,8 +10,8 @@ use pgrx::spi;
 
 use super::read::{sql_id, timestamp};
 use super::{error_with_hint, non_negative, require_member};
+use crate::pg::processes::wait;
 use crate::pg::text::Text;
-use crate::pg::wait;
 use crate::{board, health};
 
 /// The controller executes an acknowledgment when it next publishes its status.

@@ -4,7 +4,7 @@ use pgrx::prelude::*;
 
 use super::{error_with_hint, require_member};
 use crate::board;
-use crate::pg::postmaster;
+use crate::pg::processes::postmaster;
 
 #[pg_extern(volatile, parallel_unsafe)]
 fn reload() -> bool {

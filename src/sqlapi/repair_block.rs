@@ -15,9 +15,11 @@ use crate::board::block_repairs::{Refusal, Repair};
 use crate::board::damaged_pages::{forget, noted};
 use crate::members::block_repair::{self, Reasons};
 use crate::members::block_state::BlockState;
-use crate::pg::block::{self, Fork, Place, Stored};
+use crate::pg::pages::block::{self, Fork, Place, Stored};
+use crate::pg::pages::{page_scan, relation};
+use crate::pg::processes::wait;
+use crate::pg::recovery;
 use crate::pg::text::Text;
-use crate::pg::{page_scan, recovery, relation, wait};
 
 /// The greatest number of a block (`MaxBlockNumber`, block.h).
 const LAST_BLOCK: u32 = u32::MAX - 1;

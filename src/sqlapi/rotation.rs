@@ -8,8 +8,9 @@ use pgrx::prelude::*;
 use super::{error_with_detail, error_with_hint, invalid, published_status, require};
 use crate::board;
 use crate::health::view;
+use crate::pg::processes::wait;
+use crate::pg::recovery;
 use crate::pg::text::Text;
-use crate::pg::{recovery, wait};
 
 /// How long a member may take to report.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,8 +8,9 @@ use pgrx::prelude::*;
 use super::command::{answer, ask, when_free};
 use super::read::{EPOCH_DIFFERENCE_US, sql_id, timestamp};
 use super::{error_with_detail, invalid, node_id, published_status, require};
+use crate::pg::clock;
+use crate::pg::processes::wait;
 use crate::pg::text::Text;
-use crate::pg::{clock, wait};
 
 /// The beginning of the year 10000, which RFC 3339 cannot represent.
 const END_OF_TIME: WallTime = 253_402_300_800 * 1_000_000;

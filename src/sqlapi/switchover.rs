@@ -15,8 +15,9 @@ use super::open_transactions::{open_for, row};
 use super::{error_with_detail, invalid, node_id, published_status, require};
 use crate::board;
 use crate::board::clients::Description;
+use crate::pg::processes::{interrupts, wait};
 use crate::pg::text::Text;
-use crate::pg::{interrupts, recovery, wait, xact};
+use crate::pg::{recovery, xact};
 use crate::session::gate::hold;
 
 /// How often to check whether the client is still there.

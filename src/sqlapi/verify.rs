@@ -13,7 +13,7 @@ use super::{
 use crate::board::incidents::record_doubts;
 use crate::board::verification::{RepairCheck, repair_check};
 use crate::files::last_verification;
-use crate::pg::interrupts;
+use crate::pg::processes::interrupts;
 use crate::pg::report::ToPostgres;
 use crate::pg::text::Text;
 use crate::replay;

@@ -7,7 +7,9 @@ use pgrx::datum::Interval;
 use pgrx::prelude::*;
 
 use super::{error_with_hint, invalid, require};
-use crate::pg::{procedure, recovery, wait, xlog};
+use crate::pg::processes::wait;
+use crate::pg::sessions::procedure;
+use crate::pg::{recovery, xlog};
 
 /// Pauses between two polls of how far the server has replayed: the first one, which is doubled each time, and the longest.
 const MIN_BACKOFF: Duration = Duration::from_millis(1);

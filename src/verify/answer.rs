@@ -14,15 +14,15 @@ use super::protocol::{
 };
 use crate::board::backups;
 use crate::files::last_verification;
-use crate::pg::block::{Fork, Page};
-use crate::pg::page_digest::{Defect, Method, PageDigests};
+use crate::pg::pages::block::{Fork, Page};
+use crate::pg::pages::page_digest::{Defect, Method, PageDigests};
+use crate::pg::pages::raw_catalog::ReplicatedBlocks;
+use crate::pg::pages::raw_catalog::Storage;
+use crate::pg::pages::xact_log::{self, FIRST_NORMAL, Status, XactLog};
+use crate::pg::pages::{catalog_files, heap_page, live_pages, raw_catalog};
 use crate::pg::place::RelationBlocks;
-use crate::pg::raw_catalog::ReplicatedBlocks;
-use crate::pg::raw_catalog::Storage;
-use crate::pg::xact_log::{self, FIRST_NORMAL, Status, XactLog};
-use crate::pg::{
-    catalog_files, clock, compat, heap_page, live_pages, raw_catalog, recovery, wait, xact, xlog,
-};
+use crate::pg::processes::wait;
+use crate::pg::{clock, compat, recovery, xact, xlog};
 use crate::settings::guc;
 
 const REPLAY_WAIT: Duration = Duration::from_millis(50);

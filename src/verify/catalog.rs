@@ -9,7 +9,7 @@ use super::Error;
 use super::names::qualified;
 use super::nodes::Nodes;
 use super::protocol::{Item, Request, Target};
-use crate::pg::raw_catalog::{Database, Relation, Storage};
+use crate::pg::pages::raw_catalog::{Database, Relation, Storage};
 
 /// How a report names a relation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]

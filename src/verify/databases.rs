@@ -13,7 +13,7 @@ use super::nodes::Nodes;
 use super::protocol::{Item, Overview, Request, Target};
 use super::report::{ComparisonReport, Finding, Kind, RelationVerdict};
 use super::{Caller, Error};
-use crate::pg::raw_catalog::{Database, Relation};
+use crate::pg::pages::raw_catalog::{Database, Relation};
 
 /// What to compare. `None` selects everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -6,8 +6,8 @@ use std::{fs, io};
 use super::protocol::{Item, Target};
 use super::report::Finding;
 use crate::files::{self, paths};
-use crate::pg::block::{self, Stored};
-use crate::pg::raw_catalog::ReplicatedBlocks;
+use crate::pg::pages::block::{self, Stored};
+use crate::pg::pages::raw_catalog::ReplicatedBlocks;
 
 /// The most pages that are saved.
 const MAX_PAGES: usize = 100;

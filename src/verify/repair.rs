@@ -14,7 +14,7 @@ use super::protocol::{Item, Request, Target};
 use super::repair_verdict::{Participants, RepairVerdict, about};
 use super::report::{Kind, RelationVerdict};
 use super::{Caller, Error};
-use crate::pg::page_digest::Method;
+use crate::pg::pages::page_digest::Method;
 use crate::wal::footprint::Footprint;
 
 /// The longest wait for the replay of another follower.

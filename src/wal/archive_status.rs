@@ -10,7 +10,8 @@ use biha_core::wal::timeline_of_file;
 use super::{DIR, history};
 use crate::board::{self, leader_wal};
 use crate::files::{self, sync_directory};
-use crate::pg::{archiver, settings, xlog};
+use crate::pg::wal::archiver;
+use crate::pg::{settings, xlog};
 
 /// The directory of the notes, in pg_wal.
 const NOTES: &str = "archive_status";

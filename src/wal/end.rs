@@ -8,8 +8,9 @@ use biha_core::wal::Flushed;
 use biha_core::{Diagnostic, HistoryEntry, Position, Timeline};
 
 use super::history;
-use crate::pg::walreader::{Files, WalReader};
-use crate::pg::{recovery, walreceiver};
+use crate::pg::recovery;
+use crate::pg::wal::walreader::{Files, WalReader};
+use crate::pg::wal::walreceiver;
 
 /// Where WAL ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use super::lost_outcomes::Discarded;
 use crate::files::paths;
 use crate::pg::control::{self, ControlFile};
+use crate::pg::pages::wal_effects::Decoded;
+use crate::pg::pages::xact_log::FIRST_NORMAL;
 use crate::pg::place::{Locator, Place};
 use crate::pg::progress::Scan;
-use crate::pg::wal_effects::Decoded;
-use crate::pg::xact_log::FIRST_NORMAL;
 
 const RECORD: Record<Footprint> = Record::json(paths::UNVERIFIED, Class::Evidence);
 

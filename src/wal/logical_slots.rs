@@ -10,7 +10,7 @@ use biha_io::record::{self, Class, Record};
 
 use crate::board::{self, Status};
 use crate::files::paths;
-use crate::pg::slots::{self, Logical};
+use crate::pg::wal::slots::{self, Logical};
 use crate::pg::{compat, recovery, settings, xact};
 use crate::settings::{guc, keep_slots};
 use crate::wal::slots::{Kept, can_decode_from, leader_of};

@@ -1,5 +1,5 @@
 //! Where the WAL is kept that only this node had when it was rewound or re-cloned (`biha.keep_lost_wal`). It is
-//! written by an exiting postmaster (`lifecycle/repair/keep_lost_wal.rs`), and read by `biha.lost_transactions()`.
+//! written by an exiting postmaster (`lifecycle/repair/keeping/keep_lost_wal.rs`), and read by `biha.lost_transactions()`.
 //!
 //! Each rewind or re-clone leaves one set: a directory with the segments from the fork to the end of this node's WAL,
 //! and the history files that lead there. The sets lie beside the data directory, so that they outlive it, or inside it

@@ -12,11 +12,11 @@ use rangemap::RangeInclusiveSet;
 
 use super::history;
 use crate::pg::control::ControlFile;
+use crate::pg::pages::wal_effects::Checkpoint;
+use crate::pg::pages::xact_log::{FIRST_NORMAL, Status, StoredLog, precedes};
 use crate::pg::place::{Fork, Locator, Place};
 use crate::pg::progress::Scan;
-use crate::pg::wal_effects::Checkpoint;
-use crate::pg::walreader::WalReader;
-use crate::pg::xact_log::{FIRST_NORMAL, Status, StoredLog, precedes};
+use crate::pg::wal::walreader::WalReader;
 
 type Blocks = BTreeMap<Locator, RangeInclusiveSet<u32>>;
 

@@ -29,7 +29,7 @@ use std::{fs, io};
 use biha_core::{Diagnostic, Timeline};
 
 use crate::pg::control::ControlFile;
-use crate::pg::walreader::{Files, WalReader};
+use crate::pg::wal::walreader::{Files, WalReader};
 use crate::pg::xlog;
 
 /// PostgreSQL's directory for WAL, in the data directory.

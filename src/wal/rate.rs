@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use biha_core::Lsn;
 
 use crate::board;
-use crate::pg::overview;
+use crate::pg::wal::overview;
 
 /// The rate is the average of this time.
 const WINDOW: Duration = Duration::from_secs(600);

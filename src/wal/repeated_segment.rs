@@ -14,7 +14,7 @@ use biha_core::{Lsn, Position, Timeline};
 
 use super::{DIR, history};
 use crate::board;
-use crate::pg::walreader::{Files, WalReader};
+use crate::pg::wal::walreader::{Files, WalReader};
 use crate::pg::{recovery, xlog};
 
 /// The temporary name of the copy. PostgreSQL removes files with this prefix after a crash.

@@ -14,7 +14,7 @@ use crate::files::{
     create_private_directory, entries, entry_exists, move_over, remove_tree, slot_directory, sync_directory,
     sync_parent,
 };
-use crate::pg::slots::Stored;
+use crate::pg::wal::slots::Stored;
 use crate::settings::{guc, keep_slots};
 
 const STATE: &str = "state";

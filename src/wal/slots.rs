@@ -11,8 +11,9 @@ use biha_io::record::{self, Class, Record};
 
 use crate::board::{self, Status};
 use crate::files::{paths, state_files};
-use crate::pg::slots::{self, SlotState};
-use crate::pg::{control, recovery, wal_page, walsender, xlog};
+use crate::pg::wal::slots::{self, SlotState};
+use crate::pg::wal::{wal_page, walsender};
+use crate::pg::{control, recovery, xlog};
 use crate::settings::keep_slots;
 use crate::wal::{DIR, history};
 

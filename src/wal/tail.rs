@@ -18,12 +18,12 @@ use std::collections::HashSet;
 use biha_core::{Diagnostic, Lsn, Position, failure};
 
 use crate::files::fault;
-use crate::pg::block::{self, Place, Stored};
 use crate::pg::control::ControlFile;
-use crate::pg::visibility_map;
-use crate::pg::wal_effects::{ChangedPage, Decoded};
-use crate::pg::walreader::WalReader;
-use crate::pg::xact_log::{Status, StoredLog};
+use crate::pg::pages::block::{self, Place, Stored};
+use crate::pg::pages::visibility_map;
+use crate::pg::pages::wal_effects::{ChangedPage, Decoded};
+use crate::pg::pages::xact_log::{Status, StoredLog};
+use crate::pg::wal::walreader::WalReader;
 
 /// A longer tail of a primary, in bytes, is not examined. This bounds the delay of crash recovery, and the memory for the list of pages.
 const MAX_LENGTH: u64 = 256 << 20;

@@ -7,7 +7,8 @@ use biha_core::ClusterId;
 use biha_io::ListenAddress;
 
 use crate::files::state_files;
-use crate::pg::{compat, settings, status};
+use crate::pg::wal::status;
+use crate::pg::{compat, settings};
 use crate::settings::guc;
 
 /// What is known until the configuration is read again.

@@ -46,8 +46,9 @@ pub use self::stand_in::StandIn;
 use crate::board::health::Reporter;
 use crate::board::{self, counts};
 use crate::files::paths;
+use crate::pg::processes::worker;
 use crate::pg::report::ToPostgres;
-use crate::pg::{process, settings, worker};
+use crate::pg::{process, settings};
 use crate::settings::guc;
 
 /// How often the worker shows the controller that it is alive, in ms. It is woken when there is something to do.

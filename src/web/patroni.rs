@@ -337,8 +337,8 @@ mod tests {
 
     use super::*;
     use crate::board::Status;
-    use crate::pg::slots::SlotState;
-    use crate::pg::walsender::Progress;
+    use crate::pg::wal::slots::SlotState;
+    use crate::pg::wal::walsender::Progress;
     use crate::web::facts::Facts;
     use crate::web::patroni_metrics;
     use crate::web::snapshot::Details;

@@ -27,8 +27,8 @@ use super::response::{JSON, answer};
 use super::route::{self, Subject};
 use super::tls::ReloadingAcceptor;
 use super::{address, page, server};
-use crate::pg::fork::Fork;
-use crate::pg::{scheduler, signal};
+use crate::pg::processes::fork::Fork;
+use crate::pg::processes::{scheduler, signal};
 use crate::settings::guc;
 
 /// Pause between two attempts to listen.

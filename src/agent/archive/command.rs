@@ -9,7 +9,7 @@ use biha_io::archive_command::{NO_SEGMENT, expand};
 
 use crate::files;
 use crate::members::libpq_environment;
-use crate::pg::{exec, signal, wait};
+use crate::pg::processes::{exec, signal, wait};
 
 /// How long a killed command may take to end when the server stops.
 const KILL_TIMEOUT: Duration = Duration::from_millis(500);

@@ -16,7 +16,8 @@ use super::search::Search;
 use crate::board::backups;
 use crate::files::paths;
 use crate::pg::report::ToPostgres;
-use crate::pg::{archiver, clock, recovery, xlog};
+use crate::pg::wal::archiver;
+use crate::pg::{clock, recovery, xlog};
 use crate::wal::history;
 
 /// So many waiting segments are a backlog. A shorter queue is ordinary on a busy server.

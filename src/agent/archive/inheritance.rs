@@ -12,7 +12,7 @@ use super::gaps::Gaps;
 use super::progress::Progress;
 use crate::board;
 use crate::board::leader_wal::{FormerLeader, await_former_leader, former_leader};
-use crate::pg::walreader::{Files, WalReader};
+use crate::pg::wal::walreader::{Files, WalReader};
 use crate::pg::xlog;
 use crate::wal::archive_status::Note;
 use crate::wal::{self, archive_status, history};

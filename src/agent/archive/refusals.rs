@@ -17,8 +17,8 @@ use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
 use super::verification::{ArchivedCopy, Verification};
 use crate::files::paths::ARCHIVE_VERIFICATION;
-use crate::pg::archiver::{self, Work};
 use crate::pg::report::ToPostgres;
+use crate::pg::wal::archiver::{self, Work};
 use crate::wal::archive_status::{self, Note};
 
 /// After so many failed attempts a file counts as refused. PostgreSQL's archiver then pauses for a minute.

@@ -11,9 +11,11 @@ use pgrx::GucFlags;
 
 use crate::board;
 use crate::files;
-use crate::pg::exec::OwnedChild;
+use crate::pg::processes::exec::OwnedChild;
+use crate::pg::processes::wait;
 use crate::pg::shown_setting::Shown;
-use crate::pg::{archiver, recovery, settings, wait, xlog};
+use crate::pg::wal::archiver;
+use crate::pg::{recovery, settings, xlog};
 use crate::settings::programs;
 use crate::wal::{self, archive_status, history};
 

@@ -19,7 +19,8 @@ use super::search::TIMEOUT;
 use crate::agent::receive::archived_wal::{Outcome, REQUEST, RESULT};
 use crate::board::{self, Status};
 use crate::files::{self, paths};
-use crate::pg::{recovery, wait, xlog};
+use crate::pg::processes::wait;
+use crate::pg::{recovery, xlog};
 use crate::wal::history;
 
 /// So many timeline numbers may be missing in the archive one after the other.

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use biha_core::{Diagnostic, Drain};
 
-use crate::pg::scheduler::{self, State};
-use crate::pg::{compat, control, wait, xlog};
+use crate::pg::processes::scheduler::{self, State};
+use crate::pg::processes::wait;
+use crate::pg::{compat, control, xlog};
 
 /// How long a checkpoint that makes progress may take. Clients can write meanwhile.
 const TIMEOUT: Duration = Duration::from_secs(600);

@@ -18,9 +18,11 @@ use crate::board;
 use crate::board::clients::{self, Session};
 use crate::files::pause_point;
 use crate::lifecycle;
-use crate::pg::{
-    archiver, backends, buffer_cache, internals, postmaster, process, wait, wal_seal, walsender, worker, xlog,
-};
+use crate::pg::pages::buffer_cache;
+use crate::pg::processes::{postmaster, wait, worker};
+use crate::pg::sessions::backends;
+use crate::pg::wal::{archiver, wal_seal, walsender};
+use crate::pg::{internals, process, xlog};
 use crate::settings::guc::{self, ShutdownMode};
 use crate::wal::archive_status::{self, Note};
 

@@ -9,7 +9,9 @@ use biha_core::wal::SegmentSize;
 use biha_core::{Lsn, NodeId, OrderId};
 
 use crate::agent::order::is_superseded;
-use crate::pg::{slots, wait, walsender, xlog};
+use crate::pg::processes::wait;
+use crate::pg::wal::{slots, walsender};
+use crate::pg::xlog;
 
 /// This many bytes of the segment are left for the last commits. If more is written before the shutdown, the next segment is padded in full,
 /// but a link that keeps up with such a load sends that quickly.

@@ -16,8 +16,10 @@ use pgrx::log;
 use super::expect_wanted;
 use crate::board;
 use crate::board::clients::{self, Session};
-use crate::pg::waits::{self, Wait};
-use crate::pg::{activity, clock, wait};
+use crate::pg::clock;
+use crate::pg::processes::wait;
+use crate::pg::processes::waits::{self, Wait};
+use crate::pg::sessions::activity;
 
 /// So many bytes of a canceled switchover's DETAIL fit into the answer to a command, beside the message.
 const MAX_DETAIL_LENGTH: usize = 800;

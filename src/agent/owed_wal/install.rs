@@ -9,7 +9,7 @@ use std::path::Path;
 use biha_core::HistoryEntry;
 
 use super::fetch::{DOWNLOAD, Wanted};
-use crate::pg::walreader::{Files, WalReader};
+use crate::pg::wal::walreader::{Files, WalReader};
 use crate::pg::xlog;
 use crate::wal::DIR;
 use crate::wal::archive_status::{self, Note};

@@ -8,7 +8,8 @@ use pgrx::log;
 use crate::files::cluster_conf::{self, Parts};
 use crate::files::probation::{Probation, Stage};
 use crate::health::service_test::{self, STREAMING};
-use crate::pg::{wait, xlog};
+use crate::pg::processes::wait;
+use crate::pg::xlog;
 use crate::{board, lifecycle};
 
 /// How long a started server may take to pass the service test. The HTTP port is tried again after five seconds.

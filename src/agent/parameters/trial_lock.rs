@@ -12,7 +12,8 @@ use biha_io::record::{self, Class, Record};
 
 use crate::files::cluster_rules::{self, Update};
 use crate::files::{self, paths};
-use crate::pg::{wait, xlog};
+use crate::pg::processes::wait;
+use crate::pg::xlog;
 use crate::settings::parameters::Parameters;
 
 /// How long a session waits for the worker, which may be making a trial start.

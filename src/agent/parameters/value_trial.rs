@@ -10,7 +10,8 @@ use super::rule_trial;
 use super::trial_lock::{self, Lock};
 use crate::files::cluster_conf::{self, Parts};
 use crate::health::service_test;
-use crate::pg::{recovery, wait, xlog};
+use crate::pg::processes::wait;
+use crate::pg::{recovery, xlog};
 use crate::settings::parameters::{Parameters, Role};
 
 /// How long the test may fail with the new values.

@@ -20,8 +20,9 @@ use crate::files::probation::Probation;
 use crate::files::{cluster_conf, paths};
 use crate::members::role::DATABASE;
 use crate::pg::report::ToPostgres;
+use crate::pg::sessions::database_worker;
 use crate::pg::task::Task;
-use crate::pg::{database_worker, recovery, settings, xact, xlog};
+use crate::pg::{recovery, settings, xact, xlog};
 use crate::settings::guc;
 use crate::settings::parameters::{Parameters, Role};
 

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use crate::pg::buffer_cache::{self, MAX_USAGE};
+use crate::pg::pages::buffer_cache::{self, MAX_USAGE};
 use crate::pg::place::{Fork, Place};
 
 /// The longest list. It stands for 16 GB of 8 kB pages, and takes about 50 MB of memory.
@@ -72,7 +72,7 @@ pub fn hottest<Pages: Iterator<Item = (Place, u32)>>(pages: impl Fn() -> Pages, 
 }
 
 /// The batches that a session passes to its workers.
-pub type Queue = crate::pg::prewarm_queue::Queue<Batch>;
+pub type Queue = crate::pg::pages::prewarm_queue::Queue<Batch>;
 
 #[cfg(test)]
 mod tests {

@@ -16,10 +16,10 @@ use crate::board;
 use crate::members::call::{Member, Waiter};
 use crate::members::psql::PsqlError;
 use crate::members::request::Rows;
-use crate::pg::buffer_cache::{self, Loaded};
+use crate::pg::pages::buffer_cache::{self, Loaded};
 use crate::pg::place::{Fork, Place};
+use crate::pg::processes::{interrupts, wait};
 use crate::pg::task::{Launcher, Task, Urgency};
-use crate::pg::{interrupts, wait};
 
 /// The share of the buffers that the list may fill, in percent. With more, the last pages would evict the first.
 const BUFFER_SHARE: usize = 90;

@@ -15,7 +15,8 @@ use pgrx::log;
 use crate::board::{self, Status};
 use crate::members::call;
 use crate::members::psql::{Psql, PsqlError};
-use crate::pg::{block, wait};
+use crate::pg::pages::block;
+use crate::pg::processes::wait;
 use crate::settings::guc;
 
 /// The longest load.

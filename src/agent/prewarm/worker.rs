@@ -11,8 +11,12 @@ use pgrx::bgworkers::BackgroundWorker;
 
 use super::hot_pages::Queue;
 use super::{MAX_TIMEOUT, POLL_INTERVAL};
-use crate::pg::buffer_cache::{self, MAX_USAGE};
-use crate::pg::{block, database_worker, recovery, settings, wait, walreceiver};
+use crate::pg::pages::block;
+use crate::pg::pages::buffer_cache::{self, MAX_USAGE};
+use crate::pg::processes::wait;
+use crate::pg::sessions::database_worker;
+use crate::pg::wal::walreceiver;
+use crate::pg::{recovery, settings};
 use crate::settings::guc;
 
 /// The worker leaves the disk to replay while more bytes of WAL than this wait for it, because replay lag adds to the downtime.

@@ -11,7 +11,9 @@ use biha_core::{Diagnostic, Position, Replay, failure};
 
 use super::{force, raised_settings};
 use crate::board;
-use crate::pg::{backends, recovery, wait};
+use crate::pg::processes::wait;
+use crate::pg::recovery;
+use crate::pg::sessions::backends;
 
 /// How long a promotion may take after the last progress of the replay.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(60);

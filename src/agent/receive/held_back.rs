@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use biha_core::Diagnostic;
 use pgrx::{PgLogLevel, PgSqlErrorCode};
 
+use crate::pg::processes::postmaster;
 use crate::pg::report::ToPostgres;
-use crate::pg::{control, postmaster, recovery};
+use crate::pg::{control, recovery};
 
 /// How long a standby may need to get ready before the log says what it lacks.
 const REPORT_DELAY: Duration = Duration::from_secs(5);

@@ -11,7 +11,7 @@ use pgrx::warning;
 
 use super::force;
 use crate::board;
-use crate::pg::scheduler::{self, State};
+use crate::pg::processes::scheduler::{self, State};
 use crate::pg::{process, recovery};
 use crate::settings::guc;
 

@@ -9,8 +9,9 @@ use std::io;
 use biha_core::{Diagnostic, HistoryEntry, Position};
 
 use super::copied_wal::write_segment;
-use crate::pg::walreader::{Files, WalReader};
-use crate::pg::{recovery, wal_page, xlog};
+use crate::pg::wal::wal_page;
+use crate::pg::wal::walreader::{Files, WalReader};
+use crate::pg::{recovery, xlog};
 use crate::wal::{self, history};
 
 /// Creates the awaited segment with a page that does not continue the record, if `chain` forks at `end`, the end of the last complete

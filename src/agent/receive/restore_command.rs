@@ -15,7 +15,9 @@ use std::path::Path;
 use biha_core::wal::SegmentSize;
 use biha_core::{HistoryEntry, Lsn, Timeline};
 
-use crate::pg::{backends, recovery, wal_page, xlog};
+use crate::pg::sessions::backends;
+use crate::pg::wal::wal_page;
+use crate::pg::{recovery, xlog};
 use crate::wal::{self, history};
 
 /// The end of a command of [`limited`]. It turns every failure into an ordinary one.

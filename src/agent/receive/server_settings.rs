@@ -17,7 +17,9 @@ use crate::agent::timing::Steps;
 use crate::board;
 use crate::files::server_conf::{self, ServerConf};
 use crate::files::{fallback_conf, paths};
-use crate::pg::{backends, recovery, settings, wait, xlog};
+use crate::pg::processes::wait;
+use crate::pg::sessions::backends;
+use crate::pg::{recovery, settings, xlog};
 use crate::settings::log_level::AGENT;
 
 /// `wal_retrieve_retry_interval` in ms. With a short one PostgreSQL would flood the log while there is no leader. Where

@@ -13,8 +13,8 @@ use biha_core::{Diagnostic, Lsn, NodeId, Position, Timeline, failure};
 use crate::agent::order::superseded;
 use crate::board;
 use crate::members::conninfo;
-use crate::pg::wait;
-use crate::pg::walreceiver::{self, State};
+use crate::pg::processes::wait;
+use crate::pg::wal::walreceiver::{self, State};
 use crate::wal::history;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -15,7 +15,9 @@ use crate::board::Status;
 use crate::files;
 use crate::hooks::runs;
 use crate::members::role;
-use crate::pg::{backends, control, recovery, slots};
+use crate::pg::sessions::backends;
+use crate::pg::wal::slots;
+use crate::pg::{control, recovery};
 use crate::settings::log_level::AGENT;
 use crate::wal::history;
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use biha_core::{ENCRYPTED_CONNINFO, Encryption};
 
-use crate::pg::walreceiver;
+use crate::pg::wal::walreceiver;
 
 /// How long the startup process has to reconnect before biha intervenes.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);

@@ -11,7 +11,7 @@ use super::next::JobError;
 use crate::health::service_test;
 use crate::members::call::{Member, Waiter};
 use crate::members::request::Rows;
-use crate::pg::wait;
+use crate::pg::processes::wait;
 
 /// How long a query may take, which may include a trial start.
 const TIMEOUT: Duration = Duration::from_secs(35);

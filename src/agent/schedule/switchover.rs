@@ -6,7 +6,7 @@ use super::followers::{is_well, member, require_well};
 use super::next::{Decision, JobError, Next};
 use super::servers;
 use crate::board::Status;
-use crate::pg::overview;
+use crate::pg::wal::overview;
 
 pub fn begin(status: &Status, at: WallTime, to: Option<NodeId>) -> Decision {
     if let Some((_, leader)) =

@@ -15,7 +15,8 @@ use super::next::{Decision, JobError, Next};
 use super::restart::Restart;
 use super::{may_act, switchover};
 use crate::board::{self, Status, mailbox};
-use crate::pg::{clock, wait, worker};
+use crate::pg::clock;
+use crate::pg::processes::{wait, worker};
 
 /// The time in ms after which a switchover that began punctually is canceled.
 const SWITCHOVER_BUDGET: u32 = GRACE_MINUTES as u32 * 60_000;

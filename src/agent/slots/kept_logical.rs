@@ -21,9 +21,11 @@ use pgrx::{PgLogLevel, PgSqlErrorCode, warning};
 
 use crate::board::{self, Status};
 use crate::files::state_files;
+use crate::pg::processes::wait;
 use crate::pg::report::ToPostgres;
-use crate::pg::slots::{self, Logical, SlotState};
-use crate::pg::{compat, recovery, status, wait, walreceiver, xlog};
+use crate::pg::wal::slots::{self, Logical, SlotState};
+use crate::pg::wal::{status, walreceiver};
+use crate::pg::{compat, recovery, xlog};
 use crate::settings::guc;
 use crate::settings::log_level::AGENT;
 use crate::wal::logical_slots::{self as files, Good};

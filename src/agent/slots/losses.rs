@@ -9,7 +9,7 @@ use pgrx::warning;
 
 use crate::agent::download_result::DownloadResult;
 use crate::board::{self, Status};
-use crate::pg::slots::{self, SlotState};
+use crate::pg::wal::slots::{self, SlotState};
 use crate::pg::{recovery, xlog};
 use crate::wal::slots::{made_by_users, read_copies};
 use crate::wal::{logical_slots, saved_slots};

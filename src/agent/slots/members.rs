@@ -9,8 +9,10 @@ use biha_core::{Diagnostic, Lsn, Mode, NodeId, Position};
 use pgrx::warning;
 
 use crate::board::{self, Status};
-use crate::pg::slots::{self, SlotState};
-use crate::pg::{backends, compat, recovery, wait};
+use crate::pg::processes::wait;
+use crate::pg::sessions::backends;
+use crate::pg::wal::slots::{self, SlotState};
+use crate::pg::{compat, recovery};
 use crate::settings::log_level::AGENT;
 use crate::wal::kept;
 

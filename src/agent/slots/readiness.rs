@@ -4,7 +4,8 @@
 use std::sync::atomic::Ordering;
 
 use crate::board::{self, Status};
-use crate::pg::{recovery, slots as pg_slots};
+use crate::pg::recovery;
+use crate::pg::wal::slots as pg_slots;
 use crate::wal::{kept_slots, logical_slots, slots};
 
 /// To be called before this node begins to stream from a leader, which makes it a possible target of a switchover. If there is any sign

@@ -12,7 +12,9 @@ use biha_health::{Code, Problem, Severity};
 use crate::board::{self, Status};
 use crate::members::call;
 use crate::members::psql::Psql;
-use crate::pg::{activity, slots, xlog};
+use crate::pg::sessions::activity;
+use crate::pg::wal::slots;
+use crate::pg::xlog;
 
 /// A copy that sends no data for this time is reported.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);

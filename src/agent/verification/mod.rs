@@ -11,7 +11,7 @@ use biha_health::incidents::Change;
 pub use self::periodic::Periodic;
 pub use self::repair::{RepairVerifier, check_crashed_wal};
 use crate::board::{self, Status};
-use crate::pg::worker::ThreadJob;
+use crate::pg::processes::worker::ThreadJob;
 use crate::verify::{Caller, Error};
 
 /// A running verification, which is canceled when this value is dropped.

@@ -10,9 +10,10 @@ use biha_core::Millis;
 
 use super::Task;
 use crate::board;
-use crate::pg::scheduler::{self, Sample, State};
-use crate::pg::waits::{self, Wait};
-use crate::pg::{clock, postmaster};
+use crate::pg::clock;
+use crate::pg::processes::postmaster;
+use crate::pg::processes::scheduler::{self, Sample, State};
+use crate::pg::processes::waits::{self, Wait};
 
 /// An idle server gets a login after this many times `biha.watchdog_timeout`.
 const IDLE_FACTOR: Millis = 6;

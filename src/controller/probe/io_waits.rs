@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use biha_core::Millis;
 use biha_health::clients::IO_TIMEOUT;
 
-use crate::pg::scheduler::{self, State};
-use crate::pg::waits::{self, Wait};
+use crate::pg::processes::scheduler::{self, State};
+use crate::pg::processes::waits::{self, Wait};
 
 /// How often the processes are sampled, in ms.
 const INTERVAL: Millis = 1000;

@@ -17,9 +17,10 @@ use super::idle::Baseline;
 use super::{SAMPLE_INTERVAL, Shared, Task};
 use crate::files::secrets;
 use crate::members::role;
-use crate::pg::exec::OwnedChild;
-use crate::pg::scheduler::{self, Sample};
-use crate::pg::{clock, postmaster, probe_session};
+use crate::pg::processes::exec::OwnedChild;
+use crate::pg::processes::postmaster;
+use crate::pg::processes::scheduler::{self, Sample};
+use crate::pg::{clock, probe_session};
 
 /// Bounds of the pause between two attempts, in ms.
 const INTERVAL_BOUNDS: (Millis, Millis) = (1000, 10_000);

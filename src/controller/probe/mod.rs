@@ -23,7 +23,8 @@ use pgrx::{log, warning};
 use super::Controller;
 use crate::files::referee;
 use crate::lifecycle;
-use crate::pg::{clock, compat, postmaster, settings, worker};
+use crate::pg::processes::{postmaster, worker};
+use crate::pg::{clock, compat, settings};
 use crate::settings::guc;
 
 /// How often the controller exchanges data with the threads, and how often the server's processes are sampled, in ms.

@@ -13,9 +13,10 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::io_waits::IoWaits;
 use super::login::Pending;
 use super::{SAMPLE_INTERVAL, Shared};
-use crate::pg::scheduler::{self, Sample, State};
-use crate::pg::waits::{self, Wait};
-use crate::pg::{clock, postmaster};
+use crate::pg::clock;
+use crate::pg::processes::postmaster;
+use crate::pg::processes::scheduler::{self, Sample, State};
+use crate::pg::processes::waits::{self, Wait};
 use crate::{board, lifecycle};
 
 /// An unexplained delay that may be overload must last this many times as long as `biha.watchdog_timeout`.

@@ -15,7 +15,7 @@ use pgrx::{pg_guard, pg_sys};
 use rustix::fs::{OFlags, fcntl_setfl};
 
 use crate::hooks::shell::output::forget;
-use crate::pg::{exec, worker};
+use crate::pg::processes::{exec, worker};
 
 /// How long the last message may take on its way into the log.
 const LAST_MESSAGE: Duration = Duration::from_millis(200);

@@ -8,7 +8,7 @@ use pgrx::{Spi, log, pg_sys, spi, warning};
 use super::output;
 use crate::board::callbacks::{self, Callback, CallbackTask, Event, Server};
 use crate::board::{self};
-use crate::pg::database_worker;
+use crate::pg::sessions::database_worker;
 use crate::pg::task::Task;
 use crate::pg::text::{self, Text};
 

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use rustix::event::{PollFd, PollFlags, poll};
 
-use crate::pg::exec;
+use crate::pg::processes::exec;
 
 /// A pipe holds no more, in bytes, unless its size was changed. So the command's own output is no longer than this once
 /// the command has ended.

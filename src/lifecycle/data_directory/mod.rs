@@ -26,7 +26,7 @@ use crate::files::{
     create_private_directory, entries, entry_exists, move_over, paths, remove_contents, remove_tree,
     replaced, standby_signal, sync_directory, with_path,
 };
-use crate::pg::exec;
+use crate::pg::processes::exec;
 
 /// PostgreSQL reads this directory when it makes shared memory, and does not start without it. It is the first to be
 /// moved out and the last to be moved back.
@@ -354,7 +354,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
-    use crate::pg::postmaster::version_directory as version;
+    use crate::pg::processes::postmaster::version_directory as version;
 
     /// A data directory whose WAL and one tablespace are elsewhere.
     struct Node(tempfile::TempDir);

@@ -18,7 +18,7 @@ use crate::files::{
     create_private_directory, entries, entry_exists, move_over, paths, remove_tree, replaced, sync_directory,
     sync_parent, with_path,
 };
-use crate::pg::postmaster::version_directory;
+use crate::pg::processes::postmaster::version_directory;
 use crate::wal;
 
 /// In each place, the directory with the files that are being rewound.

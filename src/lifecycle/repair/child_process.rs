@@ -6,8 +6,8 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::lifecycle::restart::signals::wait_for_stop_or_child;
-use crate::pg::exec::{self, Attachment};
-use crate::pg::signal;
+use crate::pg::processes::exec::{self, Attachment};
+use crate::pg::processes::signal;
 
 /// How often the program and its output are checked.
 const TICK: Duration = Duration::from_millis(1);

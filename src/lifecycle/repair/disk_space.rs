@@ -15,8 +15,8 @@ use biha_io::record::{Class, Record};
 use biha_pgdata::tablespaces;
 
 use super::disk_error::disk_error;
-use super::source_files::Lengths;
-use super::source_server::Failure;
+use super::source::files::Lengths;
+use super::source::server::Failure;
 use crate::files::{disk_usage, paths, space};
 use crate::lifecycle::data_directory::wal_and_tablespaces;
 use crate::lifecycle::messages::{log, warn_could_not};

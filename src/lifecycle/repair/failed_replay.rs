@@ -4,13 +4,13 @@
 use biha_core::{ClusterConfig, Lsn, Position, RepairFailure};
 use biha_io::record::{Class, Record};
 
-use super::source_server::Failure;
+use super::source::server::Failure;
 use super::{reclone, resume};
 use crate::files::{paths, referee, state_files};
 use crate::lifecycle::messages::{log, warn_could_not};
 use crate::members::conninfo;
 use crate::pg::control;
-use crate::pg::walreader::Files;
+use crate::pg::wal::walreader::Files;
 use crate::settings::guc;
 use crate::wal;
 use crate::web::StandIn;

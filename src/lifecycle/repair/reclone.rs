@@ -14,10 +14,12 @@ use biha_core::{Diagnostic, Position, RepairFailure, Timeline, TimelineEntry, fa
 
 use super::disk_error::disk_error;
 use super::disk_space::Demand;
-use super::keep_lost_wal::{self, Kept};
-use super::source_files::Lengths;
-use super::source_server::{CopySlot, Facts, Failure, Source, Version};
-use super::{disk_space, keep_replaced, result, source_follower};
+use super::keeping::keep_lost_wal::{self, Kept};
+use super::keeping::keep_replaced;
+use super::source::files::Lengths;
+use super::source::follower;
+use super::source::server::{CopySlot, Facts, Failure, Source, Version};
+use super::{disk_space, result};
 use crate::files::{remove_contents, remove_tree, replaced, state_files};
 use crate::lifecycle::data_directory::{DataDirectory, Stage, version_0_1, wal_and_tablespaces};
 use crate::lifecycle::messages::{log, warn_could_not};
@@ -169,7 +171,7 @@ fn copy_follower(
     leader: &Source<'_>,
     make_copy: impl Fn(&Source<'_>, CopySlot) -> Result<Timeline, Failure>,
 ) -> Result<Option<Timeline>, Failure> {
-    let Some(follower) = source_follower::find(leader)? else { return Ok(None) };
+    let Some(follower) = follower::find(leader)? else { return Ok(None) };
     let id = follower.id;
     log(
         &format!("re-cloning from node {id}, a follower, into \"{}\"", data.at(Stage::Copying).display()),

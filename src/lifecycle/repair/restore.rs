@@ -8,7 +8,7 @@ use std::path::Path;
 
 use biha_core::{Diagnostic, InPlaceRestore, Term, TimelineEntry, failure};
 
-use super::keep_replaced;
+use super::keeping::keep_replaced;
 use crate::files::{entry_exists, paths, pause_point, state_files};
 use crate::lifecycle::data_directory::{DataDirectory, Stage};
 use crate::lifecycle::messages::{log, warn_could_not};

@@ -13,14 +13,14 @@ use pgrx::PgLogLevel;
 use super::decision::{Action, Files, Wanted, decide};
 use super::disk_space::MissingSpace;
 use super::reclone;
-use super::source_server::Failure;
+use super::source::server::Failure;
 use crate::files::{paths, state_files};
 use crate::lifecycle::data_directory::{self, DataDirectory, Stage};
 use crate::lifecycle::messages::{log, report};
 use crate::lifecycle::restart::reexec::Image;
 use crate::lifecycle::restart::signals::wait_for_stop;
 use crate::members::conninfo;
-use crate::pg::{postmaster, signal};
+use crate::pg::processes::{postmaster, signal};
 use crate::settings::guc;
 use crate::web::StandIn;
 

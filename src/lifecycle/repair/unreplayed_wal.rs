@@ -11,8 +11,8 @@ use biha_core::{Diagnostic, Position, Repaired};
 
 use super::disk_error::disk_error;
 use super::disk_space::Demand;
-use super::keep_lost_wal::{self, Kept};
-use super::keep_replaced::Overwritten;
+use super::keeping::keep_lost_wal::{self, Kept};
+use super::keeping::keep_replaced::Overwritten;
 use super::result;
 use crate::files::pause_point;
 use crate::files::{self, replaced, slot_directory, sync_directory};

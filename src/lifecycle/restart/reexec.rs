@@ -9,8 +9,8 @@ use std::path::PathBuf;
 
 use super::command_line::{self, Paths};
 use crate::lifecycle::server_lock;
-use crate::pg::exec::{self, Output};
-use crate::pg::postmaster;
+use crate::pg::processes::exec::{self, Output};
+use crate::pg::processes::postmaster;
 
 /// The environment variable that marks the new image.
 const RESTARTED: &str = "BIHA_RESTARTED_IN_PLACE";

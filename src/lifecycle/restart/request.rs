@@ -11,7 +11,7 @@ use biha_core::{Diagnostic, Lsn, Position, failure};
 
 use crate::lifecycle::crash_recovery::CrashRecovery;
 use crate::lifecycle::replay_panic::FailedReplay;
-use crate::pg::sharedpage::Shareable;
+use crate::pg::processes::sharedpage::Shareable;
 
 /// Longest conninfo of a repair's source, in bytes.
 pub const MAX_SOURCE: usize = 3072;

@@ -27,8 +27,8 @@ use once_cell::sync::OnceCell;
 use super::archiver;
 use super::request::SharedPage;
 use crate::lifecycle::messages::log;
-use crate::pg::postmaster;
-use crate::pg::signal::{self, Previous};
+use crate::pg::processes::postmaster;
+use crate::pg::processes::signal::{self, Previous};
 
 /// The signals with which operators stop a server: smart, fast and immediate shutdown.
 pub const STOPS: [c_int; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGQUIT];

@@ -3,7 +3,8 @@
 use std::io;
 
 use crate::files::{slot_directory, state_files};
-use crate::pg::{compat, slots};
+use crate::pg::compat;
+use crate::pg::wal::slots;
 use crate::wal::logical_slots;
 
 /// Removes this node's copies of logical slots if it cannot decode, because PostgreSQL would refuse to start. Returns their names. Slots from

@@ -16,7 +16,7 @@ use biha_core::wal::RecoveryStart;
 use super::BACKUP_LABEL;
 use crate::files::sync_directory;
 use crate::pg::control;
-use crate::pg::walreader::{Files, WalReader};
+use crate::pg::wal::walreader::{Files, WalReader};
 use crate::wal::{self, history};
 
 /// Where the files are.

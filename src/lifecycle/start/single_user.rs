@@ -12,7 +12,7 @@ use pgrx::PgLogLevel;
 
 use crate::lifecycle::messages::report;
 use crate::lifecycle::restart::reexec::Image;
-use crate::pg::{exec, postmaster};
+use crate::pg::processes::{exec, postmaster};
 
 /// Environment variable that tells the next image of this process that single-user mode has run.
 const HAS_RUN: &str = "BIHA_SINGLE_USER_MODE";

@@ -9,8 +9,9 @@ use std::{io, ptr};
 use once_cell::sync::OnceCell;
 use pgrx::{PgMemoryContexts, pg_sys};
 
-use crate::pg::sharedpage::{self, Shareable};
-use crate::pg::{compat, postmaster, settings};
+use crate::pg::processes::postmaster;
+use crate::pg::processes::sharedpage::{self, Shareable};
+use crate::pg::{compat, settings};
 
 /// A line of a configuration file that sets a parameter or has an error.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicPtr, Ordering::Relaxed};
 
 use pgrx::pg_sys::{self, WalRcvData};
 
-use crate::pg::walreceiver::{self, State};
+use crate::pg::wal::walreceiver::{self, State};
 
 /// The structure in shared memory, while this process is detached from it.
 static SHARED: AtomicPtr<WalRcvData> = AtomicPtr::new(ptr::null_mut());

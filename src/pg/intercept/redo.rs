@@ -17,10 +17,11 @@ use once_cell::sync::OnceCell;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 use pgrx::{pg_guard, pg_sys};
 
+use crate::pg::compat;
+use crate::pg::pages::wal_effects::{Decoded, DirectoryCopy, STORAGE_CREATE, resource_manager};
 use crate::pg::place::RelationBlocks;
 use crate::pg::place::{Fork, Locator, Place, database_directory};
-use crate::pg::wal_effects::{Decoded, DirectoryCopy, STORAGE_CREATE, resource_manager};
-use crate::pg::{compat, wait};
+use crate::pg::processes::wait;
 
 /// A record that is about to be replayed.
 #[derive(Clone, Debug, PartialEq, Eq)]

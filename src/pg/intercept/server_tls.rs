@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicPtr};
 
 use once_cell::sync::OnceCell;
 
-use crate::pg::sharedpage::{self, Shareable};
+use crate::pg::processes::sharedpage::{self, Shareable};
 use crate::pg::{compat, settings};
 
 unsafe extern "C-unwind" {

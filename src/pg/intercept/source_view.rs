@@ -20,7 +20,8 @@ use pgrx::pg_sys::{NodeTag, RTEKind};
 use pgrx::{IntoDatum, pg_guard, pg_sys};
 
 use super::throttle;
-use crate::pg::{recovery, settings, walreceiver, xlog};
+use crate::pg::wal::walreceiver;
+use crate::pg::{recovery, settings, xlog};
 
 /// The `application_name` of a rewind that wants to see the database's files only.
 pub const APPLICATION_NAME: &str = "biha_rewind_data";

@@ -10,7 +10,7 @@ use pgrx::pg_guard;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 
 use super::comm_methods::{self, Methods};
-use crate::pg::{interrupts, wait};
+use crate::pg::processes::{interrupts, wait};
 
 /// The session sleeps only when it is so far ahead, and not for each small message.
 const MIN_SLEEP: Duration = Duration::from_millis(20);

@@ -22,7 +22,8 @@ use pgrx::pg_guard;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 
 use super::comm_methods::{self, Methods};
-use crate::pg::{decoding, timer, wait};
+use crate::pg::processes::{timer, wait};
+use crate::pg::wal::decoding;
 
 /// Pause between two checks whether held WAL may go.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);

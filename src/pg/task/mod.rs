@@ -18,7 +18,7 @@ use pgrx::bgworkers::{BackgroundWorkerStatus, BgWorkerStartTime, DynamicBackgrou
 use pgrx::pg_sys;
 
 pub use self::table::Task;
-use super::worker;
+use crate::pg::processes::worker;
 
 const ENTRY_POINT: &str = "biha_task_main";
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 use biha_core::Millis;
 
 use crate::board;
-use crate::pg::{clock, wait};
+use crate::pg::clock;
+use crate::pg::processes::wait;
 
 /// How long to wait at most, in ms. A commit that needs longer waits for a disk or a standby that may never answer.
 const DRAIN_TIMEOUT: Millis = 100;

@@ -11,7 +11,8 @@ use once_cell::sync::OnceCell;
 
 use super::{GateState, drain, gate_state, synchronous};
 use crate::board;
-use crate::pg::{postmaster, process, recovery, wait, xact};
+use crate::pg::processes::{postmaster, wait};
+use crate::pg::{process, recovery, xact};
 
 const POLL_INTERVAL: Millis = 20;
 

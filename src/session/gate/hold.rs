@@ -14,7 +14,8 @@ use super::report;
 use crate::board;
 use crate::board::clients::{self, SessionEntry, TransactionState};
 use crate::members::role;
-use crate::pg::{interrupts, process, wait, xact};
+use crate::pg::processes::{interrupts, wait};
+use crate::pg::{process, xact};
 
 /// This session, if a switchover waits for it.
 struct Own {

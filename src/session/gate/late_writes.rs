@@ -6,7 +6,8 @@
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 
-use crate::pg::{postmaster, settings, xact};
+use crate::pg::processes::postmaster;
+use crate::pg::{settings, xact};
 
 /// Without an earlier library nothing is counted, because PostgreSQL itself may write WAL after the callbacks, for temporary tables.
 static ARE_POSSIBLE: AtomicBool = AtomicBool::new(false);

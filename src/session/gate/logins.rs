@@ -9,7 +9,8 @@ use std::time::Duration;
 use biha_core::{Millis, NodeId};
 
 use crate::board;
-use crate::pg::{clock, wait};
+use crate::pg::clock;
+use crate::pg::processes::wait;
 
 /// Logins wait for at most this many ms after the leader's loss or this node's election, so a missing quorum or a long replay does not
 /// keep readers out.

@@ -63,7 +63,8 @@ use pgrx::pg_sys::XactEvent::{
 };
 
 use crate::board;
-use crate::pg::{clock, postmaster, process, wait, xact};
+use crate::pg::processes::{postmaster, wait};
+use crate::pg::{clock, process, xact};
 use crate::session::outcomes;
 use crate::settings::shadows;
 

@@ -7,7 +7,8 @@ use biha_core::Millis;
 
 use super::{GateState, gate_state, synchronous};
 use crate::board;
-use crate::pg::{clock, process, wait, xact};
+use crate::pg::processes::wait;
+use crate::pg::{clock, process, xact};
 
 /// The longest pause between two polls, in ms.
 const MAX_BACKOFF: Millis = 20;

@@ -21,7 +21,9 @@ use super::{POLL_INTERVAL, report};
 use crate::board;
 use crate::pg::client::{self, Client};
 use crate::pg::intercept::standby_report;
-use crate::pg::{clock, function_hook, process, recovery, wait};
+use crate::pg::processes::wait;
+use crate::pg::sessions::function_hook;
+use crate::pg::{clock, process, recovery};
 use crate::settings::guc;
 
 /// The database with biha's functions and views. Nothing of an application is in it.

@@ -6,7 +6,7 @@ use biha_core::{Diagnostic, NodeId};
 use pgrx::{PgLogLevel, PgSqlErrorCode};
 
 use crate::board::{self, Status, counts};
-use crate::pg::postmaster;
+use crate::pg::processes::postmaster;
 use crate::pg::report::ToPostgres;
 use crate::pg::{process, recovery, xact};
 

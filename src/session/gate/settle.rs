@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::{GateState, gate_state, max_loss, sites, synchronous, wait_until_open};
-use crate::pg::{wait, xlog};
+use crate::pg::processes::wait;
+use crate::pg::xlog;
 
 /// Pause between two polls of the standbys.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);

@@ -14,8 +14,11 @@ use biha_core::Lsn;
 use libc::{SIGINT, SIGTERM, c_int, c_void, siginfo_t};
 
 use crate::board;
-use crate::pg::signal::{self, Previous};
-use crate::pg::{backends, client, compat, interrupts, postmaster, process, settings, walsender, xact};
+use crate::pg::processes::signal::{self, Previous};
+use crate::pg::processes::{interrupts, postmaster};
+use crate::pg::sessions::backends;
+use crate::pg::wal::walsender;
+use crate::pg::{client, compat, process, settings, xact};
 
 /// The signals that end PostgreSQL's wait for standbys: cancel and termination.
 const HELD_SIGNALS: [c_int; 2] = [SIGINT, SIGTERM];

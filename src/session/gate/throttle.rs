@@ -11,7 +11,8 @@ use pgrx::pg_guard;
 
 use super::hold;
 use crate::board;
-use crate::pg::{clock, process, wait, xact};
+use crate::pg::processes::wait;
+use crate::pg::{clock, process, xact};
 
 /// The longest single wait.
 const MAX_WAIT: Millis = 30_000;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use biha_core::{NodeId, Standing};
 
 use super::{Comparison, Open};
-use crate::pg::page_digest::Method;
+use crate::pg::pages::page_digest::Method;
 use crate::verify::catalog::Name;
 use crate::verify::protocol::{Target, Value};
 use crate::verify::report::{Finding, RelationVerdict};

@@ -19,7 +19,7 @@ use super::catalog::{Catalog, Sizes};
 use super::nodes::Nodes;
 use super::protocol::{FANOUT, Item, Reading, Target, Value};
 use super::report::{ComparisonReport, Finding, Kind, RelationVerdict};
-use crate::pg::raw_catalog::Storage;
+use crate::pg::pages::raw_catalog::Storage;
 
 /// The leader logs a commit or a truncation before it changes pg_xact or the file, so a follower can be ahead for a moment.
 const STABLE_TIME: Duration = Duration::from_millis(if cfg!(test) { 20 } else { 3000 });

@@ -4,9 +4,9 @@
 use biha_core::Position;
 
 use super::*;
-use crate::pg::page_digest::Method;
+use crate::pg::pages::page_digest::Method;
+use crate::pg::pages::raw_catalog::{Database, Relation, Storage};
 use crate::pg::place::Locator;
-use crate::pg::raw_catalog::{Database, Relation, Storage};
 use crate::verify::Caller;
 use crate::verify::connection::Channel;
 use crate::verify::nodes::Limits;

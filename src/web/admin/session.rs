@@ -18,7 +18,7 @@ use biha_core::Diagnostic;
 use super::reply::Reply;
 use super::screening::Credentials;
 use crate::members::role::DATABASE;
-use crate::pg::postmaster;
+use crate::pg::processes::postmaster;
 use crate::web::facts::Facts;
 
 /// How long the server may take to finish its last reply. A statement that has timed out is still running.

@@ -316,7 +316,7 @@ fn slots(client: &mut Client) -> Answer<Vec<SlotFacts>> {
 
 /// Tries a session in every database.
 fn check_health(client: &mut Client, timeout: Duration) -> anyhow::Result<Health> {
-    /// The server ends its checks at the first database that takes longer (`src/pg/database_check.rs`).
+    /// The server ends its checks at the first database that takes longer (`src/pg/sessions/database_check.rs`).
     const SECONDS_PER_DATABASE: u64 = 5;
     let count = "SELECT count(*) FROM pg_database WHERE NOT datistemplate AND datname <> 'biha_db'";
     let databases: i64 = client.query_one(count, &[])?.get(0);

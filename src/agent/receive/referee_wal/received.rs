@@ -16,8 +16,8 @@ use biha_core::wal::{SegmentName, SegmentSize};
 use biha_core::{Diagnostic, HistoryEntry, Lsn, Position, Timeline, failure};
 
 use crate::files::{create_private_directory, paths, remove_tree, sync_directory};
-use crate::pg::wal_page;
-use crate::pg::walreader::{Files, WalReader};
+use crate::pg::wal::wal_page;
+use crate::pg::wal::walreader::{Files, WalReader};
 use crate::wal::end::{self, End};
 use crate::wal::history;
 

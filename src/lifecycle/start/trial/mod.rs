@@ -18,8 +18,11 @@ use rustix::fs::{Access, access};
 
 use crate::files::certificates::CertificateFiles;
 use crate::files::rule_lines;
+use crate::pg::processes::postmaster;
 use crate::pg::report::ToPostgres;
-use crate::pg::{client_rules, clock, internals, postmaster, process, settings, slots};
+use crate::pg::sessions::client_rules;
+use crate::pg::wal::slots;
+use crate::pg::{clock, internals, process, settings};
 use crate::settings::guc;
 
 /// Environment variable that makes a start a trial, and tells it of the [`Running`] server.
