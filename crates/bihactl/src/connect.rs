@@ -13,10 +13,10 @@ use rustix::process::geteuid;
 
 use super::node_files::NodeFiles;
 use crate::conf::BihaConf;
-use crate::datadir::{self, is_ready};
+use crate::host::datadir::{self, is_ready};
+use crate::host::pid_file::{Owner, PidFile};
 use crate::local_server::{debian, service};
 use crate::outcome::{Advice, failed, refused};
-use crate::pid_file::{Owner, PidFile};
 use crate::secret::{ConnectionString, own_words};
 use crate::sql::{
     CLOSED_STANDBY, Client, ClusterView, Login, MEMBER_USER, NoAnswer, Parameters, Refusal, Variables,

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use biha_core::{Mode, NodeId};
 
-use crate::datadir::Content;
 use crate::hint;
+use crate::host::datadir::Content;
 
 /// The node that is made.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,8 +10,9 @@ use biha_core::confinement::{NewTablespaces, VARIABLE};
 use super::debian::DebianCluster;
 use super::progress::await_end;
 use super::{LocalServer, service};
-use crate::tools::{Failed, run_through};
-use crate::{datadir, hint, pid_file, ui};
+use crate::host::tools::{Failed, run_through};
+use crate::host::{datadir, pid_file};
+use crate::{hint, ui};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a server that restarts in place may be without its postmaster.pid.
@@ -136,8 +137,8 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
-    use crate::pid_file::tests::Occupant;
-    use crate::tools::Tools;
+    use crate::host::pid_file::tests::Occupant;
+    use crate::host::tools::Tools;
 
     /// A server in this directory, with this script in the place of pg_ctl.
     fn server(dir: &Path, script: &str) -> LocalServer {

@@ -21,8 +21,8 @@ use biha_pgdata::ControlData;
 
 use self::debian::DebianCluster;
 use crate::conf::{self, Source};
-use crate::datadir::{Content, DataDir};
-use crate::tools::{Show, Tools, run};
+use crate::host::datadir::{Content, DataDir};
+use crate::host::tools::{Show, Tools, run};
 
 /// Where a server has its files, and PostgreSQL its programs for it. It may be running or not, or still have to be made.
 #[derive(Clone, Debug)]

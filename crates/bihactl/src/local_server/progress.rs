@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
-use crate::{datadir, interrupt, ui};
+use crate::host::datadir;
+use crate::{interrupt, ui};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the operator is told what the server does.

@@ -10,12 +10,12 @@ use anyhow::{Context, Result, bail};
 
 use super::LocalServer;
 use super::debian::DebianCluster;
-use crate::datadir::{self, DataDir};
+use crate::host::datadir::{self, DataDir};
 use procfs::process::Process;
 
 use crate::hint;
+use crate::host::tools::{Show, plain_command, run, run_through};
 use crate::outcome::{Advice, refused};
-use crate::tools::{Show, plain_command, run, run_through};
 use crate::ui;
 
 /// Settings for Debian's unit. Its commands have to be changed, too, or a server that was stopped would be started

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 
 use super::LocalServer;
 use crate::conf::{self, Source};
-use crate::tools::{Show, run};
+use crate::host::tools::{Show, run};
 
 /// The answers for each combination of programs, data directory and configuration file.
 static ANSWERS: Mutex<BTreeMap<[PathBuf; 3], Answers>> = Mutex::new(BTreeMap::new());
@@ -75,7 +75,7 @@ mod tests {
     use anyhow::bail;
 
     use super::*;
-    use crate::tools::Tools;
+    use crate::host::tools::Tools;
 
     #[test]
     fn an_answer_is_reused_while_its_line_is_unchanged_and_the_files_are_accepted() {

@@ -9,9 +9,9 @@ use anyhow::{Context, Result};
 
 use super::debian::DebianCluster;
 use super::temporary::single_user;
-use crate::datadir::{Content, DataDir, State, control};
 use crate::files::{self, BrokenLinks};
-use crate::tools::{Failed, Tools};
+use crate::host::datadir::{Content, DataDir, State, control};
+use crate::host::tools::{Failed, Tools};
 
 /// The lowest OID of a user-defined object (FirstNormalObjectId).
 const FIRST_USER_OID: u32 = 16384;

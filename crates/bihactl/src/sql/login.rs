@@ -363,7 +363,7 @@ impl Login {
     fn accepted_password(&self, host: &str, port: u16) -> Option<String> {
         let pgdata = self.options.member_directory.as_ref().filter(|_| self.user == MEMBER_USER)?;
         let read = |name: &str| files::read_text(&paths::find_secret(pgdata, name)).ok().flatten();
-        let is_running = matches!(crate::datadir::running(pgdata), Ok(Some(_)));
+        let is_running = matches!(crate::host::datadir::running(pgdata), Ok(Some(_)));
         match is_running.then(|| read(paths::LOGINS)).flatten() {
             Some(logins) => passfile::member_password_at(&logins, host, port),
             None => passfile::member_password(&read(paths::PASSFILE)?),

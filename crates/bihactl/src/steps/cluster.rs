@@ -8,10 +8,10 @@ use tokio_postgres::error::SqlState;
 
 use super::{Leader, Work};
 use crate::hint::bihactl;
+use crate::host::tools::{Failed, Show};
 use crate::outcome::{Advice, refused};
 use crate::plan::{CopyOf, Follower, NodeSpec};
 use crate::sql::{Client, SqlError, describe, find_leader, is_loss, mode_name};
-use crate::tools::{Failed, Show};
 use crate::{interrupt, ui};
 
 /// How long the leader has to make a slot.

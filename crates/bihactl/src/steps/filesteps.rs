@@ -18,10 +18,10 @@ use crate::conf::{
     BIHA_CONF_FILE, CLUSTER_CONF_FILE, HBA_COPY_FILE, MANAGED, clean_auto_conf, hba_block, insert_hba,
     insert_include, is_per_node, setting_line,
 };
-use crate::datadir::{self, UNFINISHED};
+use crate::host::datadir::{self, UNFINISHED};
+use crate::host::tools::{Show, run};
 use crate::outcome::{Advice, failed, refused};
 use crate::sql::superuser_session;
-use crate::tools::{Show, run};
 use crate::{certs, files, report, ui};
 
 pub(super) const SECRET: u32 = 0o600;
@@ -436,7 +436,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
-    use crate::datadir::Content;
+    use crate::host::datadir::Content;
 
     #[test]
     fn wiping_reaches_tablespaces() {
@@ -469,7 +469,7 @@ mod tests {
         mark_unfinished(&pgdata).expect("marked");
         let marked = || datadir::DataDir::probe(&pgdata).expect("probe").content == Content::Unfinished;
 
-        let _server = crate::pid_file::tests::Occupant::start(&pgdata, "postgres");
+        let _server = crate::host::pid_file::tests::Occupant::start(&pgdata, "postgres");
         assert!(wipe(&pgdata, true).is_err() && marked() && pgdata.join("base/1").exists(), "it runs");
         fs::remove_file(pgdata.join("postmaster.pid")).expect("removed");
 

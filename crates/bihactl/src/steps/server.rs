@@ -11,8 +11,10 @@ use biha_core::{Mode, NodeId};
 
 use super::{CommandLine, Work};
 use crate::conf::Parameters;
-use crate::datadir::{self};
 use crate::hint::{self, bihactl};
+use crate::host::datadir;
+use crate::host::pid_file;
+use crate::host::tools::run_through;
 use crate::local_server::control::{
     STOP_TIMEOUT, check_start_result, cluster, ensure_stopped, expect_running, is_slow, start_server, tail,
 };
@@ -24,8 +26,7 @@ use crate::sql::{
     Created, Login, Objects, create_objects, drop_objects, find_leader, os_user, read_cluster,
     superuser_session,
 };
-use crate::tools::run_through;
-use crate::{files, interrupt, pid_file, ui};
+use crate::{files, interrupt, ui};
 
 /// How long pg_ctl waits for the start of a freshly cloned server.
 const CLONE_START_TIMEOUT: Duration = Duration::from_secs(10);

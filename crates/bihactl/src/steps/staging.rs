@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use biha_pgdata::paths;
 
-use crate::datadir::UNFINISHED;
 use crate::files;
+use crate::host::datadir::UNFINISHED;
 
 /// Where initdb and pg_basebackup write.
 pub const STAGE: &str = paths::DATA_NEW;

@@ -10,11 +10,12 @@ use biha_pgdata::paths;
 
 use crate::checks::configuration::{BYTE_ORDER_MARK, has_byte_order_mark, place};
 use crate::conf::{BihaConf, Source};
+use crate::host::datadir;
+use crate::host::tools::{Failed, Show, run};
 use crate::local_server::LocalServer;
 use crate::outcome::{Advice, refused};
 use crate::settings::{NAMES, ServerSettings};
-use crate::tools::{Failed, Show, run};
-use crate::{datadir, files, interrupt};
+use crate::{files, interrupt};
 
 /// The environment variable by which the extension recognizes a trial start.
 const TRIAL_START: &str = "BIHA_TRIAL_START";

@@ -11,9 +11,10 @@ use super::dump::{DumpEnd, WalDump};
 use super::plan::Contents;
 use super::records::Record;
 use super::times::{self, UtcTime};
+use crate::files;
+use crate::host::datadir;
+use crate::host::tools::{Show, run};
 use crate::local_server::LocalServer;
-use crate::tools::{Show, run};
-use crate::{datadir, files};
 
 /// The last position that the files of this copy are known to include.
 ///

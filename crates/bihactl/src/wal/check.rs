@@ -9,7 +9,7 @@ use biha_core::{HistoryEntry, Lsn, Timeline};
 use tempfile::TempDir;
 
 use super::dump::{DumpEnd, WalDump};
-use crate::tools::Tools;
+use crate::host::tools::Tools;
 use crate::ui;
 
 /// The result if there is no fault.

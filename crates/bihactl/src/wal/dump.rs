@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result};
 use biha_core::{Lsn, Timeline};
 
+use crate::host::message_texts::PG_WALDUMP_ERRORS;
+use crate::host::tools::{Failed, Tools};
 use crate::interrupt;
-use crate::message_texts::PG_WALDUMP_ERRORS;
-use crate::tools::{Failed, Tools};
 
 const PROGRAM: &str = "pg_waldump";
 /// The exit status with which pg_waldump reports WAL that it cannot read (`pg_fatal`). A loader or a signal causes another status.

@@ -9,7 +9,7 @@ use biha_core::{HistoryEntry, Lsn, Timeline};
 
 use super::archive::Archive;
 use super::dump::WalDump;
-use crate::tools::Tools;
+use crate::host::tools::Tools;
 
 /// A line of pg_waldump.
 #[derive(Clone, Copy, Debug)]

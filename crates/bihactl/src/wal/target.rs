@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::target_time::{self, TimeSettings};
 use crate::conf::RECOVERY_TARGETS;
+use crate::host::tools::{self, Show, Tools};
 use crate::local_server::LocalServer;
 use crate::outcome::{Advice, refused};
-use crate::tools::{self, Show, Tools};
 
 /// A recovery target that the operator has named.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

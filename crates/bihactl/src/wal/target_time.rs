@@ -7,10 +7,10 @@ use tempfile::TempDir;
 
 use super::times::UtcTime;
 use crate::checks::configuration::last_command_line;
+use crate::host::tools::{Show, Tools, run};
 use crate::local_server::LocalServer;
 use crate::local_server::temporary::single_user;
 use crate::outcome::{Advice, refused};
-use crate::tools::{Show, Tools, run};
 
 /// The settings that decide what the text of a time means.
 const SETTINGS: [&str; 3] = ["timezone", "datestyle", "timezone_abbreviations"];

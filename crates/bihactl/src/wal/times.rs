@@ -9,7 +9,7 @@ use biha_core::{Position, Timeline};
 use super::archive::Archive;
 use super::dump::WalDump;
 use super::records::{ArchivedWal, Record, single_timeline};
-use crate::tools::Tools;
+use crate::host::tools::Tools;
 
 /// The form of PostgreSQL's times, in which a zero stands for any digit.
 const PATTERN: &[u8] = b"0000-00-00 00:00:00.000000";

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use tokio_postgres::Row;
 
 use crate::connect::{self, Connect};
-use crate::render::{self, aligned};
 use crate::sql::server_error;
+use crate::terminal::render::{self, aligned};
 use crate::ui;
 
 /// The selected events in the function's order, each as JSON and as the columns of the table.

@@ -5,8 +5,8 @@ use clap::Args;
 use tokio_postgres::SimpleQueryMessage;
 
 use crate::connect::{self, Connect};
-use crate::render::aligned;
 use crate::sql::server_error;
+use crate::terminal::render::aligned;
 use crate::ui;
 
 /// The columns that are about one node. All others are the same in each row.

@@ -19,7 +19,7 @@ use clap::Args;
 
 use crate::conf::{BIHA_CONF_FILE, BihaConf, Source, sources};
 use crate::connect::{self, Connect};
-use crate::datadir::{self, DataDir};
+use crate::host::datadir::{self, DataDir};
 use crate::local_server::LocalServer;
 use crate::outcome::{Advice, refused};
 use crate::secret;

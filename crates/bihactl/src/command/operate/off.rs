@@ -15,9 +15,10 @@ use crate::checks::configuration::last_command_line;
 use crate::checks::{self, Findings};
 use crate::conf::{BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, items, setting_line, without_biha};
 use crate::connect::{self, Connect};
-use crate::datadir::{self, Content, DataDir, control};
 use crate::directory_state::{DirectoryState, KEEP_DOWN, OFF_MARK, stopped_by_upgrade};
 use crate::hint::{self, bihactl};
+use crate::host::datadir::{self, Content, DataDir, control};
+use crate::host::tools::{plain_command, run_through};
 use crate::local_server::control;
 use crate::local_server::progress::await_ready;
 use crate::local_server::{LocalServer, debian, service};
@@ -27,9 +28,9 @@ use crate::ops::plain_server::{self, STANDBY_NAMES, Tls};
 use crate::outcome::{Advice, failed, refused};
 use crate::secret::ConnectionString;
 use crate::sql::{ClusterView, Login, describe, read_view};
-use crate::tools::{plain_command, run_through};
+use crate::terminal::prompt;
 use crate::undo::Undo;
-use crate::{files, interrupt, prompt, report, ui};
+use crate::{files, interrupt, report, ui};
 
 /// postgresql.biha.conf as it was before `off`. It stays until `on` has done everything.
 const KEPT: &str = "pg_biha/before-off.conf";

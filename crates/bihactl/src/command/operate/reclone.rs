@@ -10,7 +10,8 @@ use crate::hint::bihactl;
 use crate::ops::member;
 use crate::outcome::{Advice, refused};
 use crate::sql::{describe, is_loss};
-use crate::{interrupt, prompt, report, ui};
+use crate::terminal::prompt;
+use crate::{interrupt, report, ui};
 
 /// How long the server may take to begin its shutdown, which a trial start precedes.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);

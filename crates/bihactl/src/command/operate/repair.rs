@@ -13,7 +13,8 @@ use tokio_postgres::error::SqlState;
 use crate::connect::{self, Connect};
 use crate::outcome::refused;
 use crate::sql::{Client, Login, NodeView, SqlError, describe};
-use crate::{interrupt, prompt, report, ui};
+use crate::terminal::prompt;
+use crate::{interrupt, report, ui};
 
 /// How long a node may take to read all of its files: nearly the longest time that PostgreSQL knows.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(24 * 86400);

@@ -17,7 +17,8 @@ use crate::sql::{
     Client, ClusterView, Configuration, Login, NodeView, Scheduled, SqlError, can_call, describe, is_loss,
     require_leader,
 };
-use crate::{interrupt, render, report, ui};
+use crate::terminal::render;
+use crate::{interrupt, report, ui};
 
 /// Poll interval while a server restarts.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -438,7 +439,7 @@ impl Rolling<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::render::tests::node;
+    use crate::terminal::render::tests::node;
 
     fn view(nodes: i32) -> ClusterView {
         let nodes = (1..=nodes).map(|id| node(id, if id == 1 { "LEADER_RW" } else { "FOLLOWER" })).collect();

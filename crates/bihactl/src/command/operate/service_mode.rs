@@ -11,7 +11,8 @@ use crate::ops::plain_member;
 use crate::outcome::{Advice, refused};
 use crate::parse::OnOff;
 use crate::sql::{Client, Login, SqlError, describe, read_view, version};
-use crate::{render, report, ui};
+use crate::terminal::render;
+use crate::{report, ui};
 
 /// Timeout for querying the leader, which the command does not depend on.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);

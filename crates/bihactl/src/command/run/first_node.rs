@@ -18,7 +18,8 @@ use crate::conf::{
     self, BIHA_CONF_FILE, BihaConf, MANAGED, admits_members, clean_auto_conf, hba_block, insert_hba,
     insert_include, remove_include,
 };
-use crate::datadir::{self, State};
+use crate::host::datadir::{self, State};
+use crate::host::tools::Tools;
 use crate::local_server::LocalServer;
 use crate::local_server::arguments::Arguments;
 use crate::local_server::temporary::{PrivateServer, Purpose};
@@ -27,7 +28,6 @@ use crate::outcome::Advice;
 use crate::outcome::failed;
 use crate::sql::{Login, MEMBER_USER, describe, superuser_session};
 use crate::steps::staging;
-use crate::tools::Tools;
 use crate::{files, hint, ui};
 
 /// How long the private server may take to start.

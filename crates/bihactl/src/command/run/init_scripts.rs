@@ -9,9 +9,9 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail};
 
 use super::environment::Environment;
+use crate::host::tools::{Show, Tools, run_supervised};
 use crate::interrupt;
 use crate::outcome::{Advice, failed};
-use crate::tools::{Show, Tools, run_supervised};
 
 /// A script that is not executable is sourced, and may set variables for the next ones. So one shell runs them all.
 const SHELL_PROGRAM: &str = include_str!("init_scripts.sh");

@@ -11,12 +11,12 @@ use super::discovery::find_cluster;
 use super::environment::Environment;
 use super::no_data::{Key, NoData, has_no_data};
 use super::{first_node, volume};
+use crate::host::tools::Tools;
 use crate::local_server::arguments::Arguments;
 use crate::ops::setup::add;
 use crate::outcome::refused;
 use crate::sql::{Client, ClusterView, Login, NoAnswer, Refusal, server_error};
 use crate::steps::staging;
-use crate::tools::Tools;
 use crate::{interrupt, ui};
 
 /// Interval at which the other nodes are polled.

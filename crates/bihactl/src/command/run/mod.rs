@@ -31,10 +31,10 @@ use self::environment::Environment;
 use self::server::Server;
 use self::volume::Found;
 use crate::checks::{self, Findings};
-use crate::datadir::DataDir;
 use crate::directory_state::DirectoryState;
+use crate::host::datadir::DataDir;
+use crate::host::tools::Tools;
 use crate::local_server::LocalServer;
-use crate::tools::Tools;
 use crate::ui;
 
 /// Create the local node or join it to its cluster, and run its server.

@@ -24,11 +24,12 @@ use super::environment::Environment;
 use super::volume;
 use crate::connect::{self, own_server};
 use crate::directory_state::DirectoryState;
+use crate::host::datadir;
 use crate::local_server::LocalServer;
 use crate::local_server::arguments::Arguments;
 use crate::ops::switchover;
 use crate::sql::read_view;
-use crate::{datadir, files, interrupt, ui};
+use crate::{files, interrupt, ui};
 
 /// Poll interval for changes that no event announces.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

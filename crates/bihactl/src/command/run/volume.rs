@@ -16,15 +16,15 @@ use super::discovery::find_cluster;
 use super::environment::Environment;
 use super::layout;
 use crate::conf::{BIHA_CONF_FILE, BihaConf};
-use crate::datadir::{Content, DataDir};
 use crate::hint::{self, Placeholder, bihactl};
+use crate::host::datadir::{Content, DataDir};
+use crate::host::pid_file::{Line, Owner, PidFile};
+use crate::host::tools::Tools;
 use crate::local_server::LocalServer;
 use crate::local_server::control;
 use crate::node_files::NodeFiles;
 use crate::outcome::{Advice, failed};
-use crate::pid_file::{Line, Owner, PidFile};
 use crate::steps::{self, staging};
-use crate::tools::Tools;
 use crate::{files, ui};
 
 /// How long a server at the volume's recorded address has to answer.
@@ -409,7 +409,7 @@ mod tests {
         let tools = Tools { bindir: "/nonexistent".into(), version: 15 };
         prepare(&environment, &tools).expect("nothing is to be done");
         assert_eq!(inspect(&environment).expect("looked"), Found::Node);
-        fs::write(pgdata.join(crate::datadir::UNFINISHED), "bihactl run\n").expect("written");
+        fs::write(pgdata.join(crate::host::datadir::UNFINISHED), "bihactl run\n").expect("written");
         assert_eq!(inspect(&environment).expect("looked"), Found::Nothing);
         prepare(&environment, &tools).expect("removed");
         assert!(

@@ -17,8 +17,9 @@ use serde_json::json;
 
 use crate::checks::{self, Findings};
 use crate::conf::RECOVERY_TARGETS;
-use crate::datadir::{Content, DataDir};
 use crate::hint::{self, Placeholder};
+use crate::host::datadir::{Content, DataDir};
+use crate::host::pid_file;
 use crate::local_server::LocalServer;
 use crate::local_server::temporary::confinement::{self, Links};
 use crate::local_server::temporary::{PrivateServer, RecoveryEnd};
@@ -32,7 +33,7 @@ use crate::ops::setup::{former_doubt, init, removal, shared};
 use crate::outcome::{Advice, failed};
 use crate::sql::os_user;
 use crate::steps::inherited::Inherited;
-use crate::{files, pid_file, report, ui};
+use crate::{files, report, ui};
 
 /// Settings that keep the new cluster away from the original's archive, publishers, poolers and machines.
 const DETACHED: [(&str, &str); 8] = [

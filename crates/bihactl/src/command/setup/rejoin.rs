@@ -279,7 +279,7 @@ fn wait_until_it_follows(members: &Login, id: i32, timeout: Duration) -> Result<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::render::tests::node;
+    use crate::terminal::render::tests::node;
 
     #[test]
     fn a_number_that_another_server_has_is_refused() {

@@ -13,9 +13,9 @@ use clap::Args;
 use crate::checks::{self, Findings, configuration};
 use crate::conf::remove_include;
 use crate::connect::{self, Connect, NO_DEFAULT};
-use crate::datadir::{Content, Control, DataDir, control};
 use crate::directory_state::{DirectoryState, stopped_by_upgrade};
 use crate::hint::bihactl;
+use crate::host::datadir::{Content, Control, DataDir, control};
 use crate::local_server::{LocalServer, debian};
 use crate::node_files::NodeFiles;
 use crate::ops::plain_server::{self, STANDBY_NAMES, Tls};
@@ -330,7 +330,7 @@ fn tell(dir: &DataDir, writable: bool, obstacles: Vec<String>) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::render::tests::node;
+    use crate::terminal::render::tests::node;
 
     #[test]
     fn the_leader_is_not_removed() {

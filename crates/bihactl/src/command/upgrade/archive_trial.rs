@@ -10,7 +10,7 @@ use biha_io::archive_command::{NO_SEGMENT, expand, private_environment, stage};
 use super::host::{ArchiveCommands, Host};
 use super::losses::Loss;
 use super::tasks::Task;
-use crate::tools::{Show, run_supervised};
+use crate::host::tools::{Show, run_supervised};
 use crate::wal::archive::{Archive, private_directory};
 use crate::{interrupt, random};
 

@@ -11,10 +11,10 @@ use super::tasks::Task;
 use super::{archive, debian, install, pg_upgrade, task_list};
 use crate::directory_state::upgrade::Stage;
 use crate::hint::{self, bihactl};
+use crate::host::tools::{Show, Tools, run_supervised};
 use crate::outcome::{Advice, refused};
 use crate::pause_point::pause_point;
 use crate::sql::{NoAnswer, Refusal, find_leader, server_error};
-use crate::tools::{Show, Tools, run_supervised};
 use crate::{interrupt, report, ui};
 
 /// Another node is elected if the old leader's host has been silent for this time.

@@ -9,7 +9,7 @@ use biha_pgdata::ControlData;
 use serde::{Deserialize, Serialize};
 
 use crate::conf::{STANDBY_LIMITS, setting_line};
-use crate::tools::Tools;
+use crate::host::tools::Tools;
 
 /// An upper bound for a checkpoint record together with the header of a page that it crosses into.
 const CHECKPOINT_BYTES: u64 = 160;

@@ -16,15 +16,16 @@ use super::control_file::ControlFile;
 use super::relocation::Relocation;
 use crate::conf::setting_line;
 use crate::connect::{self, own_server};
+use crate::files;
 use crate::hint::{self, CommandLine, Placeholder};
+use crate::host::datadir;
+use crate::host::tools::{Show, Tools, run_supervised};
 use crate::local_server::LocalServer;
 use crate::local_server::control;
 use crate::local_server::temporary::{PrivateServer, Purpose};
 use crate::node_files::NodeFiles;
 use crate::sql::{self, Client, Created, Login, Objects, superuser_session};
 use crate::steps;
-use crate::tools::{Show, Tools, run_supervised};
-use crate::{datadir, files};
 
 /// Every host must have this version of biha, for both versions of PostgreSQL.
 pub const BIHA_VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -37,11 +37,11 @@ use self::journal::Journal;
 pub use self::options::Upgrade;
 use self::session::Session;
 use crate::checks::{self, Findings};
-use crate::datadir::{Content, DataDir};
 use crate::directory_state::upgrade::Stage;
 use crate::hint::bihactl;
+use crate::host::datadir::{Content, DataDir};
+use crate::host::tools::Tools;
 use crate::outcome::{Advice, refused};
-use crate::tools::Tools;
 use crate::ui;
 
 /// Begins, resumes or ends the upgrade of the local node.

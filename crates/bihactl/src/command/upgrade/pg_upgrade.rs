@@ -10,11 +10,11 @@ use tempfile::TempDir;
 
 use super::host::{Host, Temporary, entries};
 use crate::conf::{include_line, setting_line};
-use crate::datadir::PRIVATE_PREFIX;
 use crate::hint::quoted;
+use crate::host::datadir::PRIVATE_PREFIX;
+use crate::host::tools::{Show, run_supervised};
 use crate::local_server::arguments::Arguments;
 use crate::sql::{self, Login};
-use crate::tools::{Show, run_supervised};
 use crate::{files, ui};
 
 /// pg_upgrade's default. Its servers listen only in a private directory, so the port cannot be in use.

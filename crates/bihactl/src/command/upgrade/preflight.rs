@@ -21,9 +21,10 @@ use super::{archive, archive_trial, databases, debian, install, peers, pg_upgrad
 use crate::checks::{self, Findings};
 use crate::conf::{Parameters, without_biha};
 use crate::connect::{self, own_server};
-use crate::datadir::DataDir;
 use crate::directory_state::upgrade::Stage;
 use crate::hint::{self, bihactl};
+use crate::host::datadir::DataDir;
+use crate::host::tools::Tools;
 use crate::local_server::arguments::Arguments;
 use crate::local_server::{LocalServer, service};
 use crate::node_files::NodeFiles;
@@ -31,7 +32,6 @@ use crate::ops::settle;
 use crate::outcome::{Advice, refused};
 use crate::sql::verification::known_difference;
 use crate::sql::{self, Client, ClusterView, health, parameters, require_leader, superuser_session, version};
-use crate::tools::Tools;
 use crate::{files, interrupt, report, steps, ui};
 
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -398,7 +398,8 @@ fn check_host(findings: &mut Findings, tasks: &mut Vec<Task>, host: &mut Host) -
     }
     checks::log(findings, &host.log);
     checks::writable(findings, &host.pgdata.join("postgresql.auto.conf"));
-    let unit = crate::datadir::running(&host.pgdata)?.and_then(|server| service::service_of(server.pid));
+    let unit =
+        crate::host::datadir::running(&host.pgdata)?.and_then(|server| service::service_of(server.pid));
     match (host.server(&host.old).debian(), unit) {
         (Some(cluster), _) => host.relocation = Some(debian::plan_relocation(findings, host, &cluster)?),
         (None, Some(unit)) => {

@@ -16,9 +16,9 @@ use biha_pgdata::paths;
 
 use crate::conf::setting;
 use crate::files::{self, BrokenLinks};
+use crate::host::pid_file::{Owner, PidFile};
 use crate::local_server::LocalServer;
 use crate::outcome::{Advice, refused};
-use crate::pid_file::{Owner, PidFile};
 use crate::sql::version::is_older;
 
 /// The settings of every temporary server.
@@ -238,7 +238,7 @@ fn parse_tablespace_map(text: &[u8]) -> Vec<(u32, PathBuf)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pid_file::tests::Occupant;
+    use crate::host::pid_file::tests::Occupant;
 
     #[test]
     fn the_tablespace_map_has_escapes() {

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use crate::tools::{Show, Tools, run};
+use crate::host::tools::{Show, Tools, run};
 
-/// Returns the output. An error of the statement is a [`Failed`](crate::tools::Failed). Each setting has the form `name=value`. The
+/// Returns the output. An error of the statement is a [`Failed`](crate::host::tools::Failed). Each setting has the form `name=value`. The
 /// statement must be a single line, because a line break ends it.
 pub fn execute(
     tools: &Tools,

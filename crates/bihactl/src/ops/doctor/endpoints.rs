@@ -10,8 +10,8 @@ use tokio::net::TcpStream;
 
 use super::checks::{Endpoint, Silence};
 use crate::http::{self, Connection};
-use crate::render;
 use crate::sql::{Answer, ClusterView, NodeView, ServerFacts};
+use crate::terminal::render;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use super::checks::{Obstacle, missing_identity};
 use crate::checks::configuration::last_command_line;
-use crate::datadir::DataDir;
 use crate::hint::bihactl;
+use crate::host::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::steps::start_errors;
 use crate::{conf, directory_state};

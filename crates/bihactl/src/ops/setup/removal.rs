@@ -11,7 +11,7 @@ use crate::conf::{
     BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, insert_include, items, keep_setting, remove_hba,
     remove_include,
 };
-use crate::datadir::DataDir;
+use crate::host::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::undo::Undo;
 use crate::{files, interrupt, ui};

@@ -10,7 +10,7 @@ use super::options::NodeOptions;
 use crate::checks::configuration::{self, Starter};
 use crate::checks::{self, Findings};
 use crate::conf::BihaConf;
-use crate::datadir::{Content, DataDir, Running};
+use crate::host::datadir::{Content, DataDir, Running};
 use crate::local_server::control;
 use crate::local_server::debian::DebianCluster;
 use crate::local_server::{LocalServer, service};
@@ -179,7 +179,7 @@ pub fn give_magic(magic: &str, file: Option<&Path>, failure: Option<&anyhow::Err
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tools::Tools;
+    use crate::host::tools::Tools;
 
     #[test]
     fn options_are_split_as_a_shell_does() {

@@ -11,7 +11,8 @@ use tokio_postgres::error::SqlState;
 
 use crate::outcome::{Advice, failed};
 use crate::sql::{Client, SqlError};
-use crate::{render, report, ui};
+use crate::terminal::render;
+use crate::{report, ui};
 
 /// What is selected from `biha.open_transactions()` and `biha.switchover()`.
 const COLUMNS: &str = "pid, usename, datname, application_name, extract(epoch FROM age)::float8";

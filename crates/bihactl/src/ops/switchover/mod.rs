@@ -22,7 +22,8 @@ use crate::sql::{
     Client, ClusterView, Configuration, Login, NodeView, SqlError, describe, find_leader, is_loss,
     read_cluster, read_view,
 };
-use crate::{interrupt, render, report, ui};
+use crate::terminal::render;
+use crate::{interrupt, report, ui};
 
 /// Poll interval while waiting for the new leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -424,7 +425,7 @@ fn wait(
 mod tests {
     use super::*;
     use crate::outcome::exit_status;
-    use crate::render::tests::node;
+    use crate::terminal::render::tests::node;
 
     fn view() -> ClusterView {
         let mut nodes =

@@ -14,7 +14,8 @@ use crate::outcome::{Advice, diagnostic, failed, refused};
 use crate::sql::{
     Client, ClusterView, Login, NodeView, SqlError, describe, read_cluster, read_view, server_error,
 };
-use crate::{interrupt, render, report, ui};
+use crate::terminal::render;
+use crate::{interrupt, report, ui};
 
 /// Poll interval while waiting for the new leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -332,7 +333,7 @@ FROM biha.monitoring()";
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::render::tests::node;
+    use crate::terminal::render::tests::node;
 
     /// Node 1 leads at north, where node 2 is, too. Nodes 3 and 4 are at south, and node 5 is a referee.
     fn view() -> ClusterView {

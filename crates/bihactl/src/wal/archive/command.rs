@@ -12,8 +12,8 @@ use biha_io::archive_inquiry::Reply;
 use biha_io::secret_text::SecretText;
 use rustix::process::{Pid, test_kill_process_group};
 
+use crate::host::tools::{Failed, Show, run_in_group};
 use crate::interrupt;
-use crate::tools::{Failed, Show, run_in_group};
 
 /// How long to wait for processes that the command has left behind, before their directory is removed.
 pub(super) const PREFETCH_TIMEOUT: Duration = Duration::from_secs(30);

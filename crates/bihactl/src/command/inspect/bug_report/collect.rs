@@ -14,12 +14,13 @@ use serde_json::{Value, json};
 
 use super::filter::{Filter, HIDDEN};
 use super::templates::Templates;
-use crate::datadir::{self, DataDir};
+use crate::conf;
+use crate::host::datadir::{self, DataDir};
+use crate::host::tools::{self, Show, Tools};
 use crate::local_server::LocalServer;
 use crate::sql::responsive::Dialer;
 use crate::sql::{Client, Login, health, read_view};
-use crate::tools::{self, Show, Tools};
-use crate::{conf, render};
+use crate::terminal::render;
 
 pub const SERVER_LOG: &str = "server.log";
 const REPAIR_LOGS: [&str; 3] = [paths::REWIND_LOG, paths::RECLONE_LOG, paths::RECEIVE_LOG];

@@ -17,6 +17,7 @@ use super::branch::Branch;
 use super::records::{Records, Wal};
 use crate::conf::{self, STANDBY_LIMITS, setting_line, without_biha};
 use crate::files::BrokenLinks;
+use crate::host::datadir;
 use crate::local_server::LocalServer;
 use crate::local_server::control;
 use crate::local_server::progress::ProgressMonitor;
@@ -27,7 +28,7 @@ use crate::outcome::{Advice, failed, refused};
 use crate::sql::{Login, NoAnswer, Refusal};
 use crate::steps::control_file;
 use crate::wal::archive::Archive;
-use crate::{datadir, files, interrupt, ui};
+use crate::{files, interrupt, ui};
 
 /// How long the private server may make no progress.
 const TIMEOUT: Duration = Duration::from_secs(60);

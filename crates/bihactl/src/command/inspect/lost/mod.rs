@@ -41,14 +41,15 @@ use self::output::Summary;
 use self::sequences::Sequence;
 use crate::checks::{self, Findings};
 use crate::connect::{self, Connect};
-use crate::datadir::DataDir;
 use crate::hint::bihactl;
+use crate::host::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::outcome::{Advice, failed, incomplete, refused};
 use crate::secret;
 use crate::sql::{Login, MEMBER_USER, os_user};
+use crate::terminal::prompt;
 use crate::undo::Undo;
-use crate::{files, interrupt, prompt, ui};
+use crate::{files, interrupt, ui};
 
 /// Show the rows that a failover has lost, as CSV and as SQL for review.
 ///

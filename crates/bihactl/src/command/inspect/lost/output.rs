@@ -19,8 +19,8 @@ use super::script::{Script, Triggers};
 use super::sequences::Sequence;
 use super::statement::value;
 use super::table::Table;
-use crate::render::aligned;
 use crate::sql::Client;
+use crate::terminal::render::aligned;
 
 /// A longer name of a CSV file is replaced by the table's OID.
 const MAX_FILE_NAME: usize = 240;

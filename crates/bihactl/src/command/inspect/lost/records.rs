@@ -8,8 +8,8 @@ use biha_core::Lsn;
 
 use super::row_history::{RelationFile, RowHistory, RowLocation, Xid};
 use crate::conf::STANDBY_LIMITS;
+use crate::host::tools::Tools;
 use crate::outcome::{Advice, failed, refused};
-use crate::tools::Tools;
 use crate::wal::dump::{DumpEnd, WalDump};
 
 #[derive(Clone, Copy, Debug)]

@@ -11,13 +11,14 @@ use clap::Args;
 
 use self::state::State;
 use crate::connect::{self, Connect};
-use crate::datadir::DataDir;
 use crate::hint::bihactl;
+use crate::host::datadir;
+use crate::host::datadir::DataDir;
 use crate::ops::settle;
 use crate::ops::setup::standby::progress::{self, DEFAULT_MAX_LAG};
 use crate::outcome::{Advice, failed, refused};
 use crate::sql::Login;
-use crate::{datadir, directory_state, interrupt, ui};
+use crate::{directory_state, interrupt, ui};
 
 /// How long a member may take to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);

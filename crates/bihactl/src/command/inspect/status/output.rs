@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use super::state::State;
 use crate::outcome::refused;
-use crate::render;
 use crate::sql::health::remedy;
+use crate::terminal::render;
 
 pub fn json(State { view, problems }: &State) -> Value {
     let is_warning = |problem: &&Problem| (Severity::Warning..Severity::Critical).contains(&problem.severity);

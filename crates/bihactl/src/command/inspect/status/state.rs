@@ -10,13 +10,14 @@ use biha_health::{Code, Problem, Severity, merge};
 use super::QUERY_TIMEOUT;
 use crate::connect::Connect;
 use crate::hint::bihactl;
+use crate::interrupt;
 use crate::node_files::NodeFiles;
 use crate::ops::plain_member;
 use crate::sql::responsive::Dialer;
 use crate::sql::{
     Client, ClusterView, Login, NoAnswer, NodeView, Refusal, Scheduled, ask_members, health, read_view,
 };
-use crate::{interrupt, render};
+use crate::terminal::render;
 
 /// In how many databases the leader tries a session. Its periodic checks cover the other databases in turn.
 const DATABASES: u16 = 8;

@@ -10,9 +10,9 @@ use tokio_postgres::error::SqlState;
 use crate::connect::{self, Connect};
 use crate::hint::{self};
 use crate::outcome::{Advice, failed, incomplete, refused};
-use crate::progress_bar::ProgressBar;
 use crate::sql::verification::{Comparison, Finding, Progress, Request};
 use crate::sql::{Client, NodeView, SqlError, can_call, describe, read_view};
+use crate::terminal::progress_bar::ProgressBar;
 use crate::ui;
 
 /// Check that all nodes hold the same data.

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json as object};
 
 use crate::hint;
-use crate::render::aligned;
 use crate::sql::verification::{Comparison, Finding};
+use crate::terminal::render::aligned;
 
 /// The worst result. A comparison of nothing proves nothing.
 pub fn verdict(findings: &[Finding]) -> Comparison {

@@ -118,7 +118,7 @@ mod tests {
     use std::process::Command;
 
     use super::*;
-    use crate::render::tests::node;
+    use crate::terminal::render::tests::node;
 
     #[test]
     fn the_script_adds_the_history_files_that_are_missing() -> anyhow::Result<()> {

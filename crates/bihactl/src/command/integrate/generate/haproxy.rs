@@ -7,7 +7,7 @@ use clap::Args;
 use super::members::{Member, ReachableMembers};
 use super::pgbouncer;
 use super::ports::{READ_PORT, WRITE_PORT};
-use crate::render;
+use crate::terminal::render;
 
 /// Connections that are reserved for HAProxy's own health checks.
 const HEALTH_CONNECTIONS: u32 = 20;

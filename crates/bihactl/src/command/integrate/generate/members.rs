@@ -12,11 +12,11 @@ use crate::checks::Findings;
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
 use crate::outcome::refused;
-use crate::render;
 use crate::sql::{
     Client, ClusterView, HttpSetting, HttpSettings, Login, NodeView, read_cluster, read_http_settings,
     server_error,
 };
+use crate::terminal::render;
 
 /// How long the member that is asked first may take to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -270,8 +270,8 @@ pub mod tests {
 
     use super::*;
     use crate::outcome::exit_status;
-    use crate::render::tests::node;
     use crate::secret::ConnectionString;
+    use crate::terminal::render::tests::node;
 
     /// Three members, the second of which answers HTTP at an address of its own.
     pub fn cluster() -> ReachableMembers {

@@ -13,7 +13,8 @@ use crate::hint::bihactl;
 use crate::ops::{settle, switchover};
 use crate::outcome::{Advice, refused};
 use crate::sql::{Client, ClusterView, Login, NodeView, describe, require_leader};
-use crate::{prompt, render, report, ui};
+use crate::terminal::{prompt, render};
+use crate::{report, ui};
 
 /// Rehearse a switchover to every node that can lead, and back.
 ///
@@ -147,7 +148,7 @@ fn rehearse(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::render::tests::node;
+    use crate::terminal::render::tests::node;
 
     #[test]
     fn the_route_visits_the_nodes_that_can_lead_and_returns() {

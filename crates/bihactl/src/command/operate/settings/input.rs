@@ -14,7 +14,8 @@ use super::cluster_settings::{Wanted, is_cluster_setting};
 use crate::conf::{NodeValue, Parameters, Role};
 use crate::hint::{Placeholder, bihactl};
 use crate::outcome::{Advice, refused};
-use crate::{prompt, ui};
+use crate::terminal::prompt;
+use crate::ui;
 
 /// Twice the limit of the parameters as JSON, because a file may have comments.
 const MAX_MEGABYTES: u64 = 2 * (biha_core::parameters::MAX_SIZE as u64 >> 20);

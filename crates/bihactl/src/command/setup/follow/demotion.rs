@@ -13,9 +13,9 @@ use biha_pgdata::{Procedure, paths};
 
 use super::Follow;
 use crate::connect::{self, own_server};
-use crate::datadir::{DataDir, State, control as read_control};
 use crate::directory_state::DirectoryState;
 use crate::hint::bihactl;
+use crate::host::datadir::{DataDir, State, control as read_control};
 use crate::local_server::temporary::{PrivateServer, Purpose};
 use crate::local_server::{LocalServer, control};
 use crate::node_files::NodeFiles;
@@ -31,8 +31,9 @@ use crate::outcome::{Advice, failed, refused};
 use crate::pause_point::{pause_point, pause_point_without_biha};
 use crate::sql::archiver::unarchived_after_failure;
 use crate::sql::{describe, read_view};
+use crate::terminal::prompt;
 use crate::undo::Undo;
-use crate::{files, interrupt, prompt, report, ui};
+use crate::{files, interrupt, report, ui};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 

@@ -10,9 +10,9 @@ use biha_io::secret_text::SecretText;
 use clap::Args;
 
 use crate::checks::{self, Findings};
-use crate::datadir::DataDir;
 use crate::directory_state::DirectoryState;
 use crate::hint::{self, bihactl};
+use crate::host::datadir::DataDir;
 use crate::local_server::{LocalServer, control};
 use crate::ops::setup::options::{Backup, Recovery};
 use crate::ops::setup::restore::{Purpose, Restoration, write_settings};

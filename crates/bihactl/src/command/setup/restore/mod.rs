@@ -16,6 +16,7 @@ use clap::Args;
 use serde_json::json;
 
 use crate::checks::{self, Findings};
+use crate::host::datadir;
 use crate::local_server::temporary::confinement;
 use crate::local_server::{LocalServer, control};
 use crate::ops::setup::options::Recovery;
@@ -26,7 +27,7 @@ use crate::secret::ConnectionString;
 use crate::sql::os_user;
 use crate::steps::inherited::Successor;
 use crate::steps::restore_mark::Mark;
-use crate::{datadir, hint, report, ui};
+use crate::{hint, report, ui};
 
 /// Restore a backup to a point in time, in a standalone server or in the whole cluster.
 ///

@@ -14,15 +14,15 @@ use biha_pgdata::paths;
 
 use crate::checks::Findings;
 use crate::conf::{STANDBY_LIMITS, setting_line, without_biha};
-use crate::datadir::DataDir;
 use crate::files::BrokenLinks;
+use crate::host::datadir::DataDir;
+use crate::host::tools::{self, Show};
 use crate::local_server::LocalServer;
 use crate::local_server::temporary::{PrivateServer, RecoveryEnd};
 use crate::ops::setup::restore::{Restoration, set_signal, write_client_rules};
 use crate::ops::setup::shared;
 use crate::outcome::{Advice, refused};
 use crate::steps::control_file;
-use crate::tools::{self, Show};
 use crate::undo::Undo;
 use crate::{files, interrupt, report, ui};
 

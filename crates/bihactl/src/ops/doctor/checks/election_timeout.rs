@@ -4,8 +4,8 @@ use biha_core::{Millis, lease_for_promise};
 
 use super::resources::number;
 use super::{Answers, Code, Judged};
-use crate::render::time;
 use crate::sql::{Answer, HeartbeatGaps};
+use crate::terminal::render::time;
 
 /// The recommended timeout is this many times the shortest safe one.
 const MARGIN: Millis = 2;

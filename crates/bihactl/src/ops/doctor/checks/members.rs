@@ -4,8 +4,8 @@ use biha_core::{NodeState, failure};
 
 use super::{Answers, Code, Endpoint, Judged, Silence, Subject, listed, numbers, own_state};
 use crate::hint::bihactl;
-use crate::render;
 use crate::sql::{Answer, CLOSED_STANDBY, ClusterView, MEMBER_USER, NodeView, Refusal};
+use crate::terminal::render;
 
 /// A follower that lacks more of the leader's WAL on its disk lacks many commits. A new node counts as a full member below
 /// this limit, too.
@@ -325,7 +325,7 @@ mod tests {
     use biha_health::Severity;
 
     use super::*;
-    use crate::render::tests::node;
+    use crate::terminal::render::tests::node;
 
     fn values(judged: &Judged) -> Vec<&str> {
         judged.problems.iter().map(|problem| problem.detail.as_str()).collect()

@@ -22,8 +22,8 @@ pub use server::missing_identity;
 use biha_core::{NodeState, WallTime};
 use biha_health::{Code, Problem, Severity};
 
-use crate::render::numbers;
 use crate::sql::{Answer, ClusterView, NodeView, Refusal, ServerFacts};
+use crate::terminal::render::numbers;
 
 /// What a check has come to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json as object};
 
 use super::{DoctorVerdict, Finding, numbers};
-use crate::render::address;
 use crate::sql::ClusterView;
+use crate::terminal::render::address;
 
 /// How many skipped checks are named; more are only counted.
 const MAX_NAMED: usize = 4;
@@ -135,7 +135,7 @@ fn summary(findings: &[Finding]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::render::tests::node;
+    use crate::terminal::render::tests::node;
 
     fn findings() -> Vec<Finding> {
         let finding = |check, node, verdict, value: Option<&str>, advice: Option<&str>| Finding {

@@ -8,9 +8,9 @@ use biha_health::releases::{CORRECT_INCREMENTAL_BACKUPS, has_faulty_incremental_
 use super::{Code, Judged, Obstacle, Subject, differences};
 use crate::conf::{BIHA_CONF_FILE, insert_include};
 use crate::hint::bihactl;
-use crate::render;
 use crate::sql::version::is_older;
 use crate::sql::{Answer, Clock, Collation, Settings};
+use crate::terminal::render;
 
 /// By how many seconds clocks may differ.
 const CLOCK_DIFFERENCE: f64 = 1.0;

@@ -7,8 +7,8 @@ use anyhow::Result;
 
 use super::{AddOptions, LocalNode, magic, standby_command_line};
 use crate::checks::{Findings, configuration};
-use crate::datadir::control;
 use crate::hint;
+use crate::host::datadir::control;
 use crate::ops::setup::addresses;
 use crate::reachability::unreachable;
 use crate::settings::first_node;

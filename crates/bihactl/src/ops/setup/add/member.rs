@@ -7,8 +7,8 @@ use biha_core::{NodeId, NodeState, Standing, Use};
 
 use crate::hint::bihactl;
 use crate::outcome::{Advice, refused};
-use crate::render::bytes;
 use crate::sql::{Client, ClusterView, Login, NodeView, server_error};
+use crate::terminal::render::bytes;
 
 /// A follower that lacks more of the leader's WAL than this, in bytes, is not copied.
 const LITTLE_WAL: i64 = 16 << 20;
@@ -145,7 +145,7 @@ pub fn ask(login: &Login, node: &NodeView, tablespaces: &str) -> Option<String> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::render::tests::node;
+    use crate::terminal::render::tests::node;
 
     fn view() -> ClusterView {
         let mut nodes =

@@ -28,8 +28,8 @@ use crate::certs::Certificate;
 use crate::checks::configuration::{Starter, last_command_line};
 use crate::checks::{self, Findings};
 use crate::conf::BihaConf;
-use crate::datadir::DataDir;
 use crate::hint::bihactl;
+use crate::host::datadir::DataDir;
 use crate::local_server::{LocalServer, debian};
 use crate::plan::{self, CopyOf, Finish, Follower, NodeSpec, Step};
 use crate::reachability::NewNode;
@@ -571,7 +571,7 @@ fn carry_out(args: &AddOptions, prepared: Prepared, steps: &[Step], by_hand: Opt
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::render::tests::node as member_of;
+    use crate::terminal::render::tests::node as member_of;
 
     fn view() -> ClusterView {
         let nodes = vec![member_of(1, "LEADER_RW"), member_of(2, "FOLLOWER")];

@@ -11,11 +11,11 @@ use tokio_postgres::error::SqlState;
 
 use crate::checks::Findings;
 use crate::conf::{BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, is_per_node};
-use crate::datadir::{DataDir, control};
 use crate::hint::{self, bihactl};
-use crate::render::bytes;
+use crate::host::datadir::{DataDir, control};
+use crate::host::tools::{Show, Tools, run};
 use crate::sql::{Client, ServerFiles, SqlError, server_error};
-use crate::tools::{Show, Tools, run};
+use crate::terminal::render::bytes;
 
 /// What the leader's server reports.
 pub struct LeaderFacts {

@@ -101,7 +101,7 @@ fn blocked_by(id: NodeId, view: &ClusterView, locked: bool) -> Option<(String, S
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::render::tests::node;
+    use crate::terminal::render::tests::node;
 
     #[test]
     fn one_node_joins_at_a_time() {

@@ -9,7 +9,7 @@ use super::create::{FirstNode, create};
 use super::options::{InitOptions, node_spec, wanted_settings};
 use crate::checks::{self, Findings, configuration};
 use crate::conf::{BihaConf, STANDBY_LIMITS};
-use crate::datadir::{Control, DataDir, Running, State, control};
+use crate::host::datadir::{Control, DataDir, Running, State, control};
 use crate::local_server::LocalServer;
 use crate::ops::setup::patroni::Patroni;
 use crate::ops::setup::{addresses, shared, upgraded, workers};

@@ -30,7 +30,7 @@ use biha_core::{Mode, NodeId};
 use self::options::check_cluster_options;
 pub use self::options::{DEFAULT_NODE_ID, InitOptions};
 use crate::checks::{self, Findings};
-use crate::datadir::DataDir;
+use crate::host::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::ops::setup::existing_node::ExistingNode;
 use crate::ops::setup::patroni::{self, Patroni};

@@ -6,7 +6,7 @@ use super::create::{FirstNode, create};
 use super::options::{InitOptions, node_spec, wanted_settings};
 use crate::checks::{self, Findings};
 use crate::conf::{self};
-use crate::datadir::DataDir;
+use crate::host::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::local_server::debian::DebianCluster;
 use crate::ops::setup::{shared, workers};

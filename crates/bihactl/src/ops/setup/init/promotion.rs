@@ -11,8 +11,8 @@ use biha_core::{Lsn, Position, Timeline};
 use super::from_backup::{convert_recovered, restoration};
 use super::{InitOptions, convert};
 use crate::checks::Findings;
-use crate::datadir::DataDir;
 use crate::hint::{self, bihactl, quoted};
+use crate::host::datadir::DataDir;
 use crate::local_server::{LocalServer, control};
 use crate::ops::setup::options::NodeOptions;
 use crate::ops::setup::restore::write_settings;
@@ -25,7 +25,8 @@ use crate::outcome::{Advice, refused};
 use crate::pause_point::pause_point_without_biha;
 use crate::sql::LossyText;
 use crate::steps::restore_mark::{Mark, Promotion};
-use crate::{interrupt, prompt, report, ui};
+use crate::terminal::prompt;
+use crate::{interrupt, report, ui};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the waiting standby is made to look for more WAL. Its own interval is 5 seconds.

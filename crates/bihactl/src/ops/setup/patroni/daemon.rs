@@ -14,7 +14,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use crate::checks::Findings;
 use crate::hint;
-use crate::tools::{Show, plain_command, run};
+use crate::host::tools::{Show, plain_command, run};
 
 const STOP_TIMEOUT: Timespec = Timespec { tv_sec: 60, tv_nsec: 0 };
 

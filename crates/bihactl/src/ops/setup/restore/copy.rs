@@ -12,9 +12,11 @@ use biha_io::secret_text::SecretText;
 
 use super::Restoration;
 use crate::checks::Findings;
-use crate::datadir::{Content, DataDir};
 use crate::directory_state::DirectoryState;
 use crate::hint::{self};
+use crate::host::datadir::{Content, DataDir};
+use crate::host::pid_file;
+use crate::host::tools::{self, Show, Tools};
 use crate::local_server::temporary::confinement::{ChangeTime, Links};
 use crate::local_server::{LocalServer, debian};
 use crate::ops::setup::receipt::Receipt;
@@ -22,12 +24,11 @@ use crate::ops::setup::shared;
 use crate::outcome::{Advice, refused};
 use crate::steps;
 use crate::steps::restore_mark::Mark;
-use crate::tools::{self, Show, Tools};
 use crate::undo::Undo;
 use crate::wal::archive::private_directory;
 use crate::wal::target::Target;
 use crate::wal::target_time::TimeSettings;
-use crate::{files, pid_file, report, ui};
+use crate::{files, report, ui};
 
 impl Restoration<'_> {
     /// Checks the directory. This changes no file, but stops a private server that an interrupted run has left.

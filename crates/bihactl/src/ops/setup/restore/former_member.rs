@@ -9,8 +9,8 @@ use biha_pgdata::Procedure;
 
 use super::server_files::{make_config_files, make_temporary_config_files, write_settings};
 use super::{Purpose, Restoration, host};
-use crate::datadir::DataDir;
 use crate::hint::{Placeholder, bihactl};
+use crate::host::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::local_server::temporary::confinement::{self};
 use crate::node_files::NodeFiles;

@@ -6,7 +6,7 @@ use anyhow::Result;
 use super::Purpose;
 use super::server_files::{OWNER_ONLY, write_settings};
 use crate::conf::clean_auto_conf;
-use crate::datadir::DataDir;
+use crate::host::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::sql::Client;
 use crate::{files, steps, ui};

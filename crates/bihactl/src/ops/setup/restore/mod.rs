@@ -45,13 +45,14 @@ pub use self::server_files::{
     make_config_files, remove_settings, set_signal, write_client_rules, write_settings,
 };
 use crate::conf::RECOVERY_TARGETS;
-use crate::datadir::DataDir;
+use crate::host::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::ops::setup::options::Recovery;
 use crate::ops::setup::{removal, shared};
 use crate::outcome::{Advice, refused};
 use crate::steps::restore_mark::Mark;
-use crate::{files, prompt, report, ui};
+use crate::terminal::prompt;
+use crate::{files, report, ui};
 
 /// Where Barman puts the WAL of a restore without --get-wal.
 const BARMAN_WAL: &str = "barman_wal";

@@ -8,7 +8,7 @@ use biha_core::{HistoryEntry, Lsn, Position, Timeline, history_file_name};
 
 use super::Restoration;
 use super::server_files::OWNER_ONLY;
-use crate::datadir::DataDir;
+use crate::host::datadir::DataDir;
 use crate::local_server::temporary::PrivateServer;
 use crate::sql::{server_error, superuser_session};
 use crate::wal::archive::Archive;

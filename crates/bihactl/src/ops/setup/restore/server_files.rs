@@ -5,7 +5,7 @@ use std::fs::{self};
 use anyhow::Result;
 
 use crate::conf::{clean_auto_conf, setting_line};
-use crate::datadir::DataDir;
+use crate::host::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::sql::os_user;
 use crate::{files, ui};

@@ -20,8 +20,8 @@ use biha_pgdata::paths;
 
 use self::source::Source;
 use crate::conf::{RECOVERY_TARGETS, STANDBY_LIMITS};
-use crate::datadir::{Content, DataDir};
 use crate::hint::bihactl;
+use crate::host::datadir::{Content, DataDir};
 use crate::local_server::LocalServer;
 use crate::ops::setup::removal;
 use crate::ops::setup::restore::{remove_settings, set_signal, with_own_directory, write_settings};

@@ -9,11 +9,11 @@ use serde::Serialize;
 use super::Standby;
 use super::archive::ArchiveFault;
 use super::source::{Host, Source, State};
-use crate::datadir::DataDir;
+use crate::host::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::ops::setup::restore::duration;
 use crate::outcome::refused;
-use crate::render::bytes;
+use crate::terminal::render::bytes;
 use crate::{interrupt, report, ui};
 
 pub const DEFAULT_MAX_LAG: Duration = Duration::from_secs(300);

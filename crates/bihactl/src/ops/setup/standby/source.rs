@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use biha_core::{Lsn, Mode};
 
-use crate::datadir::DataDir;
+use crate::host::datadir::DataDir;
 use crate::node_files::NodeFiles;
 use crate::ops::setup::removal;
 use crate::outcome::{Advice, refused};

@@ -7,7 +7,7 @@ use super::quote::{literal, url_component};
 use crate::command::integrate::generate::members::Member;
 use crate::command::integrate::generate::ports::WRITE_PORT;
 use crate::hint::bihactl;
-use crate::render;
+use crate::terminal::render;
 
 /// With these options libpq finds the leader, skips a silent host after 2 s, and closes a connection to it after 8 s.
 const LIBPQ_OPTIONS: [(&str, &str); 5] = [

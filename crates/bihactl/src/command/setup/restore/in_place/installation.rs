@@ -11,6 +11,7 @@ use super::preflight::Leader;
 use super::work::Work;
 use crate::connect::{self, own_server};
 use crate::hint::bihactl;
+use crate::host::datadir;
 use crate::outcome::{Advice, failed, incomplete, refused};
 use crate::pause_point::pause_point;
 use crate::sql::archiver::archive_all_wal;
@@ -18,7 +19,7 @@ use crate::sql::{
     ClusterView, Login, NodeView, ask_members, is_loss, read_view, server_error, superuser_session,
 };
 use crate::wal::timeline::history_file_of_primary;
-use crate::{datadir, files, interrupt, report, steps, ui};
+use crate::{files, interrupt, report, steps, ui};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);

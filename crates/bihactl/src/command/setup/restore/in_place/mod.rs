@@ -29,7 +29,7 @@ use self::preflight::Leader;
 use self::space::SpaceGuard;
 use self::work::{Journal, Work};
 use super::Restore;
-use crate::datadir::DataDir;
+use crate::host::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::local_server::temporary::{self, PrivateServer, confinement};
 use crate::ops::setup::options::Recovery;
@@ -37,8 +37,9 @@ use crate::ops::setup::restore::{Purpose, Restoration};
 use crate::outcome::{Advice, failed, refused};
 use crate::pause_point::pause_point;
 use crate::sql::archiver::archive_all_wal;
+use crate::terminal::prompt;
 use crate::wal::target_time::TimeSettings;
-use crate::{hint, interrupt, prompt, report, ui};
+use crate::{hint, interrupt, report, ui};
 
 /// The copy's timeline exceeds the term by this number, so that the copy outlasts some elections.
 const SPARE_TERMS: Timeline = 8;

@@ -10,8 +10,8 @@ use super::preflight::{Leader, check_subscriptions, require_accepted};
 use crate::checks::Findings;
 use crate::local_server::LocalServer;
 use crate::ops::setup::restore::half_dropped;
-use crate::render::bytes;
 use crate::sql::{Client, Login, LossyText, NodeView, superuser_session};
+use crate::terminal::render::bytes;
 use crate::wal::timeline::history_of_primary;
 use crate::{hint, report, ui};
 

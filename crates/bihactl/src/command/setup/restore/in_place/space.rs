@@ -15,7 +15,7 @@ use crate::files::FileSystem;
 use crate::interrupt;
 use crate::local_server::LocalServer;
 use crate::outcome::{Advice, refused};
-use crate::render::bytes;
+use crate::terminal::render::bytes;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The leader keeps a tenth of each file system, but no more than this.

@@ -7,8 +7,8 @@ use biha_core::Timeline;
 use biha_io::replaced::{Kind, Set};
 
 use super::Restore;
-use crate::datadir::DataDir;
 use crate::hint::{self, Placeholder, bihactl};
+use crate::host::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::ui;
 

@@ -10,13 +10,13 @@ use biha_io::record::{Class, Record};
 use biha_pgdata::{paths, tablespaces};
 use serde::{Deserialize, Serialize};
 
-use crate::datadir::{self, DataDir};
+use crate::host::datadir::{self, DataDir};
+use crate::host::tools::Tools;
 use crate::local_server::{LocalServer, control};
 use crate::node_files::NodeFiles;
 use crate::ops::setup::options::Recovery;
 use crate::outcome::{Advice, refused};
 use crate::steps::restore_mark::Mark;
-use crate::tools::Tools;
 use crate::wal::target::Target;
 use crate::{files, hint, report, ui};
 

@@ -16,8 +16,8 @@ use serde_json::json;
 use super::Conclusion;
 use super::digests::Server;
 use super::rules::{PageVerdict, judge};
-use crate::progress_bar::ProgressBar;
 use crate::sql::verification::Progress;
+use crate::terminal::progress_bar::ProgressBar;
 use crate::{interrupt, report, ui};
 
 /// A request has at most so many items, of up to [`FANOUT`] pages each.

@@ -23,14 +23,14 @@ use self::digests::Server;
 use self::scratch::Scratch;
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
+use crate::host::tools::Failed;
 use crate::local_server::temporary::{PrivateServer, Purpose, confinement};
 use crate::ops::setup::restore::{RecoveredPosition, Restoration, duration};
 use crate::outcome::{Advice, failed, incomplete, refused};
-use crate::render::bytes;
 use crate::secret::ConnectionString;
 use crate::sql::archiver::unarchived_after_failure;
 use crate::sql::{Client, Login, require_leader};
-use crate::tools::Failed;
+use crate::terminal::render::bytes;
 use crate::wal::timeline::history_of_primary;
 use crate::{interrupt, report, ui};
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::datadir::{self, DataDir};
+use crate::host::datadir::{self, DataDir};
 use crate::local_server::LocalServer;
 use crate::local_server::control;
 use crate::outcome::{Advice, failed};

@@ -22,8 +22,8 @@ use crate::command::operate::{
 use crate::command::setup::{add, clone, follow, init, rejoin, remove, restore};
 use crate::command::{run, upgrade};
 use crate::connect::{self, Connect};
-use crate::datadir::DataDir;
 use crate::hint;
+use crate::host::datadir::DataDir;
 use crate::local_server::service::service_of;
 use crate::outcome::{Advice, exit_status, failed};
 use crate::report::{self, Format};

@@ -11,14 +11,14 @@ use biha_core::{Diagnostic, MAX_HOST_LENGTH, is_valid_host};
 use biha_io::ListenAddress;
 use biha_pgdata::paths;
 
-use crate::datadir::{Content, Control, DataDir, State, UNFINISHED};
 use crate::files;
 use crate::hint::{self, Placeholder, bihactl};
+use crate::host::datadir::{Content, Control, DataDir, State, UNFINISHED};
+use crate::host::tools::{Tools, VERSIONS};
 use crate::local_server::{LocalServer, service};
 use crate::outcome::refused;
 use crate::plan::NodeSpec;
 use crate::settings::ServerSettings;
-use crate::tools::{Tools, VERSIONS};
 use crate::ui;
 
 /// What the checks have found.
@@ -368,7 +368,7 @@ pub fn unconverted_standbys(findings: &mut Findings, cause: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::datadir::Running;
+    use crate::host::datadir::Running;
 
     #[test]
     fn the_number_of_standbys_follows_from_their_names() {

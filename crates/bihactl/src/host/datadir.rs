@@ -11,8 +11,8 @@ use biha_pgdata::{ControlData, paths, tablespaces};
 use rustix::process::geteuid;
 
 use crate::files;
-use crate::pid_file::{Line, Owner, PidFile};
-use crate::tools::Tools;
+use crate::host::pid_file::{Line, Owner, PidFile};
+use crate::host::tools::Tools;
 
 /// File that marks a directory as made by a bihactl that did not finish. A later run may empty it.
 pub const UNFINISHED: &str = paths::UNFINISHED;
@@ -137,7 +137,7 @@ fn content(path: &Path) -> Result<Content> {
     Ok(version.and_then(|text| text.trim().parse().ok()).map_or(Content::Other, Content::Cluster))
 }
 
-/// The server that runs, or may run, on a data directory. A signal needs [`crate::pid_file::check_before_signal`] in addition.
+/// The server that runs, or may run, on a data directory. A signal needs [`crate::host::pid_file::check_before_signal`] in addition.
 pub fn running(path: &Path) -> Result<Option<Running>> {
     let file = PidFile::read(path)?;
     Ok(parse_pid_file(&file).filter(|_| matches!(file.owner(), Owner::Server | Owner::Unproven)))

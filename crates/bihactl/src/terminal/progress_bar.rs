@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use biha_io::ScanProgress;
 
 use crate::sql::verification::Progress;
-use crate::{render, ui};
+use crate::terminal::render;
+use crate::ui;
 
 /// With this many characters in the bar, the line fits into 80 columns.
 const WIDTH: usize = 24;

@@ -15,7 +15,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open, test_kill_process_group};
 
-use crate::message_texts::PG_CTL_TIMEOUTS;
+use crate::host::message_texts::PG_CTL_TIMEOUTS;
 use crate::{interrupt, ui};
 
 /// The oldest and the newest major version of PostgreSQL that biha knows.
