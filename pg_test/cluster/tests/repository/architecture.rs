@@ -5,6 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use proc_macro2::{TokenStream, TokenTree};
+use syn::Lit;
+
 /// The rooms of the extension. Each uses only those before it, so that each can be understood, and changed, without those
 /// after it.
 const ROOMS: [&str; 16] = [
@@ -50,28 +53,19 @@ fn collect(directory: &Path, found: &mut Vec<(PathBuf, String)>) {
             // Code may follow the declaration of tests that have their own file.
             let text = fs::read_to_string(&path).unwrap().replace("#[cfg(test)]\nmod tests;", "");
             let text = text.replace("#[cfg(test)]\nmod reference;", "");
-            let code = text.split("#[cfg(test)]").next().unwrap();
+            let code = text.split("\n#[cfg(test)]").next().unwrap();
             let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
             found.push((path, lines.collect::<Vec<_>>().join("\n")));
         }
     }
 }
 
-/// The modules at the top of the crate that a file names: `crate::pg::…`, or `crate::{board, pg::…}`.
+/// The modules at the top of the crate that a file names.
 fn used_rooms(code: &str) -> BTreeSet<&'static str> {
-    let mut used = BTreeSet::new();
-    for (at, _) in code.match_indices("crate::").filter(|(at, _)| !code[..*at].ends_with('$')) {
-        let rest = &code[at + "crate::".len()..];
-        let names: Vec<&str> = match rest.strip_prefix('{') {
-            Some(list) => top_names(list),
-            None => vec![rest],
-        };
-        for name in names {
-            let name = name.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap();
-            used.extend(ROOMS.iter().find(|room| **room == name));
-        }
-    }
-    used
+    // A macro names its own crate, and a path with `super` never leaves its room.
+    let code = code.replace("$crate::", "").replace("super::", "");
+    let paths = named_paths(&[], &code);
+    ROOMS.into_iter().filter(|room| paths.iter().any(|path| path.first() == Some(room))).collect()
 }
 
 /// The first words of a `use` list's members, up to its closing brace.
@@ -237,7 +231,7 @@ fn errors_for_people_are_diagnostics() {
 
 #[test]
 fn a_scenario_damages_every_record() {
-    let scenario = include_str!("../scenarios/damaged_records.rs");
+    let scenario = include_str!("../scenarios/repairs/damaged_records.rs");
     let mut records = BTreeSet::new();
     for (_, code) in product_sources() {
         // A record is a constant whose first argument is its path.
@@ -357,40 +351,43 @@ fn cycles<T: Clone + Ord>(mut uses: BTreeMap<(T, T), String>) -> BTreeMap<(T, T)
     }
 }
 
-#[test]
-fn the_parts_of_bihactl_form_no_cycle() {
-    let uses = cycles(uses_in_bihactl());
-    assert!(uses.is_empty(), "{}", describe(&uses));
-}
-
-/// Folders whose own modules form no cycle, each with the source directory of its crate.
-const FOLDERS_WITHOUT_CYCLES: [(&str, &[&str]); 5] = [
-    ("crates/bihactl/src", &["command", "upgrade"]),
-    ("crates/bihactl/src", &["command", "inspect", "lost"]),
-    ("crates/bihactl/src", &["ops", "setup"]),
-    ("src", &["verify"]),
-    ("crates/biha-pgdata/src", &[]),
+/// The source directories of the product's crates, and that of the test harness.
+const CRATES: [&str; 7] = [
+    "src",
+    "crates/biha-core/src",
+    "crates/biha-health/src",
+    "crates/biha-io/src",
+    "crates/biha-pgdata/src",
+    "crates/bihactl/src",
+    "pg_test/cluster/src",
 ];
 
+/// A folder's `mod.rs` and its modules may use each other.
 #[test]
-fn the_modules_within_a_folder_form_no_cycle() {
-    for (source, folder) in FOLDERS_WITHOUT_CYCLES {
-        let source = root().join(source);
-        let child = |path: &[&str]| path.strip_prefix(folder)?.first().map(|name| (*name).to_owned());
-        let mut uses = BTreeMap::new();
-        for (path, code) in sources(&source.join(folder.join("/"))) {
+fn the_modules_of_no_folder_form_a_cycle() {
+    for name in CRATES {
+        let source = root().join(name);
+        let mut uses_by_folder: BTreeMap<String, BTreeMap<(String, String), String>> = BTreeMap::new();
+        for (path, code) in sources(&source) {
             let file = path.strip_prefix(&source).unwrap().to_str().unwrap();
+            // Each program of the harness is a crate.
+            if file.ends_with("tests.rs") || file.starts_with("bin/") {
+                continue;
+            }
             let module: Vec<&str> =
                 file.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
-            let Some(user) = child(&module) else { continue };
-            for used in named_paths(&module, &code).iter().filter_map(|path| child(path)) {
-                if used != user && !file.ends_with("tests.rs") {
-                    uses.insert((user.clone(), used), file.to_owned());
+            for used in named_paths(&module, &code) {
+                let common = module.iter().zip(&used).take_while(|(own, other)| own == other).count();
+                if let (Some(from), Some(to)) = (module.get(common), used.get(common)) {
+                    let uses = uses_by_folder.entry(module[..common].join("/")).or_default();
+                    uses.insert(((*from).to_owned(), (*to).to_owned()), file.to_owned());
                 }
             }
         }
-        assert!(!uses.is_empty(), "no use was found in {folder:?}");
-        assert_eq!(cycles(uses), BTreeMap::new(), "in {folder:?}");
+        assert!(!uses_by_folder.is_empty(), "no use was found in {name}");
+        for (folder, uses) in uses_by_folder {
+            assert_eq!(cycles(uses), BTreeMap::new(), "in {name}/{folder}");
+        }
     }
 }
 
@@ -455,37 +452,21 @@ const MENTIONS: &[&str] = &[
 const NAMES: [&str; 5] =
     ["bihactl run", "bihactl proxy", "bihactl vip {}", "bihactl {name}", "bihactl verify-wal: "];
 
-/// The string literals of Rust code, with their continuation lines joined and their quotation marks unescaped.
+/// The string literals of Rust code, including those in macros.
 fn literals(code: &str) -> Vec<String> {
-    let (mut found, mut rest) = (Vec::new(), code);
-    while let Some(at) = rest.find(['"', '\'', '/']) {
-        let (before, from) = rest.split_at(at);
-        rest = &from[1..];
-        if from.starts_with("//") {
-            rest = rest.split_once('\n').map_or("", |(_, next)| next);
-        } else if let Some(next) = ["'\"'", "'\\\"'", "'\\''"].iter().find_map(|c| from.strip_prefix(c)) {
-            rest = next;
-        } else if from.starts_with('"') && before.ends_with("r#") {
-            let (text, next) = rest.split_once("\"#").unwrap();
-            found.push(text.to_owned());
-            rest = next;
-        } else if from.starts_with('"') {
-            let (mut text, mut chars) = (String::new(), rest.chars());
-            loop {
-                match chars.next().unwrap() {
-                    '"' => break,
-                    '\\' => match chars.next().unwrap() {
-                        '\n' => chars = chars.as_str().trim_start().chars(),
-                        'n' => text.push('\n'),
-                        other => text.push(other),
-                    },
-                    other => text.push(other),
+    fn collect(tokens: TokenStream, found: &mut Vec<String>) {
+        for token in tokens {
+            match token {
+                TokenTree::Group(group) => collect(group.stream(), found),
+                TokenTree::Literal(literal) if let Lit::Str(text) = Lit::new(literal.clone()) => {
+                    found.push(text.value())
                 }
+                _ => {}
             }
-            found.push(text);
-            rest = chars.as_str();
         }
     }
+    let mut found = Vec::new();
+    collect(code.parse().unwrap(), &mut found);
     found
 }
 

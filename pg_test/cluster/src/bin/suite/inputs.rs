@@ -183,10 +183,14 @@ impl Inputs {
         Ok(self.programs[path])
     }
 
-    /// The files of the scenario's top-level module, and all files that these use, directly or indirectly.
+    /// The files of the scenario's subject, and all files that these use, directly or indirectly.
     fn scenario_files(&self, name: &str) -> BTreeSet<&str> {
-        let module = name.split("::").next().unwrap_or(name);
-        let mut pending: Vec<&str> = module_files(module, &self.sources).map(String::as_str).collect();
+        let mut pending: Vec<&str> = name
+            .split("::")
+            .take(2)
+            .flat_map(|module| module_files(module, &self.sources))
+            .map(String::as_str)
+            .collect();
         let mut found = BTreeSet::new();
         while let Some(path) = pending.pop() {
             if found.insert(path) {
@@ -225,10 +229,16 @@ fn module_files<'a, T>(
     module: &str,
     files: &'a BTreeMap<String, T>,
 ) -> impl Iterator<Item = &'a String> + use<'a, T> {
-    let stem = format!("{SCENARIOS}{module}");
-    let (file, directory) = (format!("{stem}.rs"), format!("{stem}/"));
-    let candidates = files.range(file.clone()..format!("{stem}0")).map(|(path, _)| path);
-    candidates.filter(move |path| **path == file || path.starts_with(&directory))
+    let (file, directory) = (format!("/{module}.rs"), format!("/{module}/"));
+    // A folder with a file mod.rs is a group of subjects, which do not depend on each other.
+    let is_group = files.contains_key(&format!("{SCENARIOS}{module}/mod.rs"));
+    let scenarios = files
+        .range(SCENARIOS.to_owned()..)
+        .map(|(path, _)| path)
+        .take_while(|path| path.starts_with(SCENARIOS));
+    scenarios.filter(move |path| {
+        !is_group && (path.ends_with(&file) || path[SCENARIOS.len() - 1..].contains(&directory))
+    })
 }
 
 /// The modules that a text names after `crate::`, and the pages that its strings name.
@@ -236,11 +246,9 @@ fn used_files(text: &str, files: &BTreeMap<String, Vec<u8>>) -> BTreeSet<String>
     let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
     let mut used = BTreeSet::new();
     for rest in text.split("crate::").skip(1).chain(text.split("super::").skip(1)) {
-        let names = match rest.strip_prefix('{') {
-            Some(list) => list.split(';').next(),
-            None => rest.split(is_separator).next(),
-        };
-        for name in names.unwrap_or_default().split(is_separator) {
+        let (path, after) = rest.split_at(rest.find(|c| is_separator(c) && c != ':').unwrap_or(rest.len()));
+        let list = after.strip_prefix('{').and_then(|list| list.split(';').next());
+        for name in path.split("::").take(2).chain(list.unwrap_or_default().split(is_separator)) {
             used.extend(module_files(name, files).cloned());
         }
     }

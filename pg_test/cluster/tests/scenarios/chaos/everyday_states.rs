@@ -17,8 +17,8 @@ use biha_cluster_tests::wait::wait_for;
 
 use super::variable;
 use crate::common::{LONG_ENOUGH, bihactl_for};
-use crate::postgres_suites::suite::Suite;
-use crate::postgres_suites::{builder, lines};
+use crate::compatibility::postgres_suites::suite::Suite;
+use crate::compatibility::postgres_suites::{builder, lines};
 
 /// Clients repeat their statements for this long, which is more than failures need in order to count as lasting.
 const DURATION: Duration = Duration::from_millis(4500);

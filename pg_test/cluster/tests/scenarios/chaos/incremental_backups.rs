@@ -11,11 +11,11 @@ use biha_cluster_tests::random::Random;
 use biha_cluster_tests::scenario::run;
 
 use super::variable;
-use crate::archive::{Archive, REFUSED};
-use crate::backup_chain::{Chain, REFUSED_BACKUP, prepare_backup};
+use crate::backups::archive::{Archive, REFUSED};
+use crate::backups::backup_chain::{Chain, REFUSED_BACKUP, prepare_backup};
 use crate::common::{LONG_ENOUGH, fault_lines, make_leader};
-use crate::replaced_data::reclone;
-use crate::wal_trimming::stop_replication;
+use crate::repairs::replaced_data::reclone;
+use crate::repairs::wal_trimming::stop_replication;
 
 /// The index-only scans depend on the visibility maps, which have their own entries in the summaries.
 const DIGEST: &str = "SET enable_seqscan = off; SET enable_bitmapscan = off; \
