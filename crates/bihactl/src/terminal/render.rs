@@ -318,7 +318,7 @@ pub fn aligned(rows: Vec<Vec<String>>) -> String {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use crate::*;
+    use super::*;
 
     /// A member for tests.
     pub fn node(id: i32, state: &str) -> NodeView {

@@ -237,6 +237,8 @@ fn a_magic_file_of_any_editor_is_read_and_a_dead_node_in_it_is_named() {
         .flat_map(u16::to_le_bytes)
         .collect::<Vec<_>>();
     fs::write(&magic, wide).expect("written");
+    assert!(text(&leader.added("n2", &["--dry-run"])).contains("not in ASCII or UTF-8"));
+    fs::write(&magic, format!("\u{feff}{}\r\n", string.trim())).expect("written");
     assert!(leader.added("n2", &["--dry-run"]).status.success());
 
     leader.world.stop(&leader.world.path("n1").display().to_string());

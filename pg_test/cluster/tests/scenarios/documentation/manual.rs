@@ -72,12 +72,25 @@ pub fn recipe(name: &str) -> Recipe {
         .unwrap_or_else(|| panic!("the manual has no recipe {name}"))
 }
 
+/// The text of all files of the scenarios.
+pub fn scenario_sources() -> std::io::Result<String> {
+    let mut pending = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scenarios")];
+    let mut text = String::new();
+    while let Some(path) = pending.pop() {
+        if path.is_file() {
+            text += &std::fs::read_to_string(path)?;
+            continue;
+        }
+        for entry in std::fs::read_dir(path)? {
+            pending.push(entry?.path());
+        }
+    }
+    Ok(text)
+}
+
 #[test]
 fn every_recipe_is_run_or_says_why_not() -> std::io::Result<()> {
-    let scenarios = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scenarios");
-    let folders = ["", "aging", "restore_in_place"].map(|folder| std::fs::read_dir(scenarios.join(folder)));
-    let files = folders.into_iter().collect::<std::io::Result<Vec<_>>>()?.into_iter().flatten();
-    let sources: String = files.flatten().flat_map(|file| std::fs::read_to_string(file.path())).collect();
+    let sources = scenario_sources()?;
     for block in Recipe::all().filter(|block| !block.mark.starts_with("<!-- not run: ")) {
         let is_run =
             |name| sources.contains(&format!("recipe(\"{name}\")")) && recipe(name).text == block.text;

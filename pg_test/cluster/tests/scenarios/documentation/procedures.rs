@@ -1,8 +1,5 @@
 //! The commands of docs/recover/runbooks.md do what the page says, and each of its rows is shown by a test.
 
-use std::fs;
-use std::path::Path;
-
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::http;
@@ -77,13 +74,7 @@ pub fn type_row(cluster: &Cluster, node: &Node, what: &str) -> Result<String> {
 
 #[test]
 fn each_row_has_a_test() -> Result<()> {
-    let mut sources = String::new();
-    for file in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scenarios"))? {
-        let path = file?.path();
-        if path.is_file() {
-            sources += &fs::read_to_string(path)?;
-        }
-    }
+    let sources = super::manual::scenario_sources()?;
     let typed: Vec<&str> = sources.split("type_row(").filter_map(|call| call.split('"').nth(1)).collect();
     for (what, scenario) in SHOWN_BY {
         ensure!(rows().any(|(name, _)| name == what), "the page has no row \"{what}\"");

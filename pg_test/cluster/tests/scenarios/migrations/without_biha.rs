@@ -118,7 +118,7 @@ fn a_server_that_has_left_keeps_no_role() {
         let mut command = node.runner.command(&cluster.bihactl);
         run_program(command.arg("remove").arg("-D").arg(&node.data))?;
         node.start()?;
-        for statement in crate::manual::recipe("remove-traces").text.lines() {
+        for statement in crate::documentation::manual::recipe("remove-traces").text.lines() {
             node.query(statement).context(statement.to_owned())?;
         }
         let left = node.value("SELECT count(*) FROM pg_roles WHERE rolname ILIKE '%biha%'")?;
