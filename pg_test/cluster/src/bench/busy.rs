@@ -109,6 +109,13 @@ pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Res
         if wanted(&switchover) {
             let series = repeat(&switchover, times, &cluster, || run.switchover(&cluster))?;
             add(switchover, Target::AtMost(switchover_target), series);
+            let set_shutdown =
+                |mode| cluster.nodes().iter().try_for_each(|node| node.set("biha.switchover_shutdown", mode));
+            let unsealed = name("switchover without a seal");
+            set_shutdown("fast")?;
+            let series = repeat(&unsealed, times, &cluster, || run.switchover(&cluster))?;
+            set_shutdown("auto")?;
+            add(unsealed, Target::Reference, series);
         }
         if wanted(&crash) {
             let [pause, rejoin] = crashes(&crash, times, &cluster, || run.crash(&cluster))?;
