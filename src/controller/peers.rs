@@ -34,6 +34,9 @@ impl Controller {
             }
             NetEvent::Unreached(peer) => self.feed(Input::Unreached(peer)),
             NetEvent::Found(peer, host, port) => self.feed(Input::Found(peer, host, port)),
+            // This node has not followed such a leader, so an election would discard its commits.
+            NetEvent::Message(envelope)
+                if is_of_election(&envelope.message) && self.network.has_refused_leader() => {}
             NetEvent::Message(envelope) => {
                 self.take_secrets(&envelope);
                 self.take_health(&envelope);
@@ -80,6 +83,13 @@ impl Controller {
         self.feed(Input::OwnAddress(OwnAddress { host, port, biha_port: guc::control_port() }));
         self.feed(Input::OwnSettings(wanted_by_this_node()));
     }
+}
+
+fn is_of_election(message: &Message) -> bool {
+    matches!(
+        message,
+        Message::PreVote(_) | Message::PreVoteReply(_) | Message::Vote(_) | Message::VoteReply(_)
+    )
 }
 
 /// The certificates of the control channel; `None` if `biha.use_ssl` is off.

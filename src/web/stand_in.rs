@@ -28,7 +28,7 @@ use super::route::{self, Subject};
 use super::tls::ReloadingAcceptor;
 use super::{address, page, server};
 use crate::pg::processes::fork::Fork;
-use crate::pg::processes::{scheduler, signal};
+use crate::pg::processes::signal;
 use crate::settings::guc;
 
 /// Pause between two attempts to listen.
@@ -135,7 +135,9 @@ impl Postmaster {
 
     /// Has it done anything since the last question, or within this time?
     fn is_at_work(&self, within: Duration) -> bool {
-        let waits = scheduler::sample(self.id.cast_signed()).map(|sample| sample.switches);
+        let status =
+            procfs::process::Process::new(self.id.cast_signed()).and_then(|process| process.status());
+        let waits = status.ok().and_then(|status| status.voluntary_ctxt_switches);
         let mut last = self.waits.borrow_mut();
         if waits != last.0 {
             *last = (waits, Instant::now());

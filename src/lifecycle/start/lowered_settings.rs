@@ -32,7 +32,7 @@ pub fn apply_if_possible(image: &Image) {
         return;
     }
     report(PgLogLevel::LOG, format!("applying lowered settings: {}", lowered.join(", ")), None);
-    if let Err(error) = single_user::run("template1", "") {
+    if let Err(error) = single_user::run("template1", "", &[]) {
         report(PgLogLevel::WARNING, format!("could not apply lowered settings: {error}"), None);
     }
     single_user::start_again(image);

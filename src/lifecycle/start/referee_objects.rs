@@ -12,6 +12,13 @@ use crate::lifecycle::messages::report;
 use crate::lifecycle::restart::reexec::Image;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// No standby can confirm the commit. After a run with the level "minimal" the server would not start as a standby again.
+const SETTINGS: [&str; 4] = [
+    "synchronous_commit=local",
+    "wal_level=replica",
+    "default_transaction_read_only=off",
+    "exit_on_error=on",
+];
 
 /// If the objects may be outdated, updates them and starts the server again in the same process.
 pub fn update_if_needed(image: &Image) {
@@ -30,6 +37,6 @@ pub fn update_if_needed(image: &Image) {
 fn update() -> io::Result<()> {
     // Single-user mode refuses to start as a standby. The server's start creates the file again.
     standby_signal::remove()?;
-    single_user::run("biha_db", "ALTER EXTENSION biha UPDATE\n")?;
+    single_user::run("biha_db", "ALTER EXTENSION biha UPDATE\n", &SETTINGS)?;
     biha_io::durable_write(paths::REFEREE_VERSION.as_ref(), VERSION.as_bytes())
 }

@@ -16,9 +16,6 @@ use crate::pg::processes::{exec, postmaster};
 
 /// Environment variable that tells the next image of this process that single-user mode has run.
 const HAS_RUN: &str = "BIHA_SINGLE_USER_MODE";
-/// No standby can confirm a commit, and a referee's sessions are read-only by default.
-const SETTINGS: [&str; 3] =
-    ["synchronous_commit=local", "default_transaction_read_only=off", "exit_on_error=on"];
 
 /// Whether this start may use single-user mode. It is used once, so that a failure cannot cause a loop.
 pub fn is_available(image: &Image) -> bool {
@@ -27,8 +24,8 @@ pub fn is_available(image: &Image) -> bool {
     !has_run && !image.only_shows_a_setting()
 }
 
-/// Runs the statements, one on each line, with the settings of this server.
-pub fn run(database: &str, statements: &str) -> io::Result<()> {
+/// Runs the statements, one on each line, with the settings of this server and these further ones.
+pub fn run(database: &str, statements: &str, settings: &[&str]) -> io::Result<()> {
     let line = fs::read("/proc/self/cmdline")?;
     let line = line.strip_suffix(b"\0").unwrap_or(&line);
     let arguments =
@@ -40,7 +37,7 @@ pub fn run(database: &str, statements: &str) -> io::Result<()> {
     let mut file = OsString::from("config_file=");
     file.push(postmaster::config_file());
     command.arg("-D").arg(postmaster::data_directory()).arg("-c").arg(file);
-    for setting in SETTINGS {
+    for setting in settings {
         command.args(["-c", setting]);
     }
     let (input, mut writer) = io::pipe()?;

@@ -53,7 +53,7 @@ pub enum LinkError {
     Misplaced(NodeId),
     /// The other side has not announced a supported revision.
     #[error(
-        "node {0} runs a version of biha before 0.7.0, from which there is no rolling upgrade: install this version there too, and restart its server"
+        "node {0} runs a version of biha before 0.7.0, from which there is no rolling upgrade: install this version there too, and restart its server. If it leads, this node takes part in no election until then"
     )]
     TooOld(NodeId),
     /// A message was not allowed at this moment.

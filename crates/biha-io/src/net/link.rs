@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr};
 use std::time::Duration;
 
-use biha_core::{Millis, NodeId};
+use biha_core::{Millis, NodeId, NodeState};
 use mio::net::TcpStream;
 use rustls::Connection;
 use rustls::pki_types::CertificateDer;
@@ -82,8 +82,8 @@ pub(super) struct Link {
     pub(super) peer: Option<(NodeId, TaggedIncarnation)>,
     /// The hello of this incoming connection is not accepted yet.
     pub(super) claim: Option<Claim>,
-    /// This node has said hello on the connection, but has not announced a supported revision.
-    pub(super) unannounced: Option<NodeId>,
+    /// This node has said hello in this state, but has not announced a supported revision.
+    pub(super) unannounced: Option<(NodeId, NodeState)>,
     /// The hello has been sent on this outgoing connection.
     pub(super) hello_sent: bool,
     /// Why the connection has ended. Messages received before that are still handled.

@@ -182,6 +182,14 @@ impl Network {
         self.peers.get(&id).map_or(wire::OLDEST_REVISION, Peer::revision)
     }
 
+    /// Whether a member that is refused for its version leads, or has led since.
+    pub fn has_refused_leader(&self) -> bool {
+        let is_member = |id| self.peers.get(&id).is_some_and(|peer| peer.target().is_some());
+        let mut waiting = self.links.values().filter_map(|link| link.unannounced);
+        waiting.any(|(id, state)| state.is_leader() && is_member(id))
+            || self.peers.values().any(|peer| peer.is_refused_leader && is_member(peer.id))
+    }
+
     /// A function with which another thread makes the file descriptor readable.
     pub fn waker(&self) -> impl Fn() + Send + use<> {
         let waker = Arc::clone(&self.waker);
@@ -338,12 +346,17 @@ impl Network {
             }
         };
         // A member that is refused is worth a line in the log, unlike a stranger.
-        let claimed = link.claim.map(|claim| claim.node).or(link.unannounced);
+        let claimed = link.claim.map(|claim| claim.node).or(link.unannounced.map(|(node, _)| node));
         let why = match (claimed, why) {
             (Some(node), LinkError::Timeout) if link.unannounced.is_some() => LinkError::TooOld(node),
             (Some(node), LinkError::Timeout) => LinkError::Misplaced(node),
             (_, why) => why,
         };
+        if let (LinkError::TooOld(node), Some((_, state))) = (&why, link.unannounced)
+            && let Some(peer) = self.peers.get_mut(node)
+        {
+            peer.is_refused_leader |= state.is_leader();
+        }
         self.closing.push(link);
         if let Some(id) = id {
             self.on_link_closed(id, side, token, &why);

@@ -92,6 +92,8 @@ pub(super) struct Peer {
     pub(super) incarnation: TaggedIncarnation,
     /// The incarnation that has said which formats it reads, and the newest of them.
     announced: Option<(TaggedIncarnation, Revision)>,
+    /// It has claimed to lead with a version that is too old, and has not returned with a newer one.
+    pub(super) is_refused_leader: bool,
     /// It was heard or connected since [`super::NetEvent::Disconnected`] was last reported.
     up: bool,
     refusal_told: bool,
@@ -116,6 +118,7 @@ impl Peer {
             incoming: None,
             incarnation: TaggedIncarnation::default(),
             announced: None,
+            is_refused_leader: false,
             up: false,
             refusal_told: false,
             is_unreached: false,

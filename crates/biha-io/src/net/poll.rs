@@ -329,9 +329,7 @@ impl Network {
     /// the frame must wait until it is known who answers at that member's address.
     fn on_hello(&mut self, token: usize, envelope: &Envelope) -> Result<bool, LinkError> {
         let id = envelope.from;
-        if !matches!(envelope.message, Message::Hello(_)) {
-            return Err(LinkError::Unexpected);
-        }
+        let Message::Hello(hello) = &envelope.message else { return Err(LinkError::Unexpected) };
         if envelope.to != self.config.node {
             return Err(LinkError::NotForUs(envelope.to));
         }
@@ -347,7 +345,7 @@ impl Network {
         }
         // An older node would ignore rules on which this one relies, so none of its messages is used.
         let revision = wire::announced_revision(&link.input);
-        link.unannounced = revision.is_none().then_some(id);
+        link.unannounced = revision.is_none().then_some((id, hello.state));
         let Some(revision) = revision else { return Ok(false) };
         self.peers.entry(id).or_insert_with(|| Peer::new(id, &self.config.limits));
         let incarnation = TaggedIncarnation::of(envelope);
@@ -391,6 +389,7 @@ impl Network {
         let peer = self.peers.entry(id).or_insert_with(|| Peer::new(id, &self.config.limits));
         peer.incarnation = incarnation;
         peer.note_revision(revision);
+        peer.is_refused_leader = false;
         peer.incoming = Some(token);
         if peer.out == Outgoing::Idle {
             match elsewhere {

@@ -45,6 +45,22 @@ fn a_node_before_0_7_0_is_refused_and_not_heard() {
 }
 
 #[test]
+fn a_refused_leader_is_remembered_until_it_is_upgraded() {
+    let mut cluster = lone(None);
+    cluster.node(1).net.set_peers(&[(NodeId(2), "127.0.0.1".to_owned(), 1)]);
+    for (state, is_remembered) in [(NodeState::Follower, false), (NodeState::LeaderRw, true)] {
+        let hello = envelope(2, 1, 1, Message::Hello(Hello { config: ConfigVersion::default(), state }));
+        let mut socket = raw(&mut cluster);
+        socket.write_all(&wire::encode_for(&hello, wire::OLDEST_REVISION).unwrap()).unwrap();
+        cluster.wait("ended", |_| ended(&socket));
+        assert_eq!(cluster.node(1).net.has_refused_leader(), is_remembered);
+    }
+    let mut socket = raw(&mut cluster);
+    socket.write_all(&frame(2, 1, 2, hello())).unwrap();
+    cluster.wait("the upgraded node", |nodes| !nodes[&1].net.has_refused_leader());
+}
+
+#[test]
 fn whoever_breaks_the_rules_is_told_apart() {
     let mut other_cluster = envelope(2, 1, 1, hello());
     other_cluster.cluster = ClusterId(5);

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use biha_pgdata::paths;
-use procfs::{Current, SharedMemorySegments};
 use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, Pid, fcntl_getlk, geteuid, test_kill_process};
 
@@ -62,8 +61,9 @@ impl PidFile {
         self.text.lines().nth(line as usize).unwrap_or_default().trim()
     }
 
+    /// A server in single-user mode writes its process ID with a minus sign.
     pub fn pid(&self) -> Option<u32> {
-        self.line(Line::Pid).parse().ok()
+        self.line(Line::Pid).parse().ok().map(i32::unsigned_abs)
     }
 
     pub fn owner(&self) -> Owner {
@@ -130,12 +130,10 @@ impl PidFile {
     /// Whether the process has created the System V segment that the file names, and the segment is still in use.
     fn has_created_shared_memory(&self) -> bool {
         let Some(segment) = self.line(Line::SharedMemory).split_whitespace().nth(1) else { return false };
-        let SharedMemorySegments(all) =
-            SharedMemorySegments::current().unwrap_or(SharedMemorySegments(Vec::new()));
-        all.iter().any(|found| {
-            segment.parse() == Ok(found.shmid)
-                && self.line(Line::Pid).parse() == Ok(found.cpid)
-                && found.nattch > 0
+        // The crate procfs refuses this table if a user's ID exceeds 65535.
+        fs::read_to_string("/proc/sysvipc/shm").unwrap_or_default().lines().any(|row| {
+            matches!(row.split_whitespace().collect::<Vec<_>>()[..], [_, id, _, _, creator, _, users, ..]
+                if id == segment && creator == self.line(Line::Pid) && users != "0")
         })
     }
 

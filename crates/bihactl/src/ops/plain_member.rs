@@ -5,7 +5,7 @@ use std::time::Duration;
 use biha_core::NodeId;
 
 use crate::sql::responsive::Dialer;
-use crate::sql::{Client, ClusterView, Login, NodeView, read_view};
+use crate::sql::{Client, ClusterView, Login, NodeView, read_view, version};
 
 /// Timeout for querying each other member.
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -23,6 +23,7 @@ pub enum Seen {
 pub fn ask(client: &mut Client) -> Seen {
     match read_view(client) {
         Ok((view, _)) => Seen::Member(view.leader.map(|id| NodeId(id.unsigned_abs()))),
+        Err(_) if version::has_old_library(client).unwrap_or(false) => Seen::Member(None),
         Err(_) => match client.query_one("SELECT pg_is_in_recovery()", &[]) {
             Ok(row) if !row.get::<_, bool>(0) => Seen::Plain,
             _ => Seen::Silent,

@@ -164,7 +164,9 @@ impl Poller<'_> {
         if unmet.is_empty() {
             // A follower that gets no WAL from the leader streams from another follower, and cannot take over.
             let problems = self.query(Some(leader_node), health::listed)?;
-            let stalled = problems.into_iter().filter(|problem| problem.is(Code::NotStreaming));
+            let stalled = problems
+                .into_iter()
+                .filter(|problem| problem.is(Code::NotStreaming) || health::is_about_the_list(problem));
             unmet.extend(stalled.map(|problem| problem.detail));
         }
         Ok(unmet)

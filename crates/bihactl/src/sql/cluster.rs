@@ -353,7 +353,7 @@ pub fn read_cluster(client: &mut Client, login: &Login) -> Result<ClusterView> {
 /// What the member behind `client` knows locally, and whether its server is a standby. If it is not, the view has the
 /// lags.
 pub fn read_view(client: &mut Client) -> Result<(ClusterView, bool)> {
-    super::version::require_supported(client)?;
+    super::version::require_library(client)?;
     let mut view = read_members(client)?;
     view.missing_wal = read_missing_wal(client)?;
     view.durability = read_durability(client)?;
@@ -509,7 +509,12 @@ pub fn find_leader(login: &Login) -> Result<Option<(Client, ClusterView)>> {
     let (mut answered, mut failures) = (false, Vec::new());
     for (host, port) in &login.hosts {
         match leader_known_to(&login.at(host, *port)) {
-            Ok(Some(found)) => return Ok(Some(found)),
+            Ok(Some((mut client, view))) => {
+                if view.writable() {
+                    super::version::require_supported(&mut client)?;
+                }
+                return Ok(Some((client, view)));
+            }
             Ok(None) => answered = true,
             Err(e) => failures.push(e),
         }

@@ -3,9 +3,9 @@
 use anyhow::Result;
 use biha_core::NodeId;
 use biha_health::checks::{self, CheckResult, Results};
-use biha_health::{Problem, Severity, merge};
+use biha_health::{Code, Problem, Severity, merge};
 
-use super::{Client, can_call};
+use super::{Client, can_call, version};
 use crate::hint;
 
 const PROBLEMS: &str = "\
@@ -25,8 +25,14 @@ fn node_id(id: i32) -> NodeId {
 /// The problems that the server knows without further checks.
 pub fn listed(client: &mut Client) -> Result<Vec<Problem>> {
     if !can_call(client, "biha.problems()")? {
-        let remedy = "Use -D on a member's machine, or a member of the role biha_monitoring.".to_owned();
-        return Ok(vec![Problem { remedy, ..checks::incomplete("this user may not call biha.problems()") }]);
+        let (detail, remedy) = match version::outdated_objects(client)? {
+            Some(outdated) => (outdated.text, outdated.remedy),
+            None => (
+                "this user may not call biha.problems()".to_owned(),
+                "Use -D on a member's machine, or a member of the role biha_monitoring.".to_owned(),
+            ),
+        };
+        return Ok(vec![Problem { remedy, ..checks::incomplete(&detail) }]);
     }
     let rows = client.query(PROBLEMS, &[])?.into_iter().map(|row| Problem {
         code: row.get(0),
@@ -61,10 +67,15 @@ pub fn checked(client: &mut Client, databases: u16) -> Result<Health> {
         }
     }
     let mut problems = listed(client)?;
-    if results.outcomes.is_empty() {
+    if results.outcomes.is_empty() && !problems.iter().any(is_about_the_list) {
         problems.push(checks::incomplete("the server has not run its checks"));
     }
     Ok(Health { problems: merge(problems), results })
+}
+
+/// Whether this is bihactl's own note that the list is unavailable. A server records a time for each of its problems.
+pub fn is_about_the_list(problem: &Problem) -> bool {
+    problem.since.is_none() && problem.is(Code::CheckIncomplete)
 }
 
 /// The remedy, with the options that its command needs to reach the cluster.

@@ -31,6 +31,9 @@ pub(super) fn call<T>(
     read: impl Fn(&Row) -> Result<T, Error>,
 ) -> Answer<Vec<T>> {
     if !can_call(client, function).map_err(|error| first_line(&error.to_string()))? {
+        if let Ok(Some(outdated)) = super::version::outdated_objects(client) {
+            return Err(outdated.text.into());
+        }
         return Err(failure!(
             "this user may not call {function}. Use -D on a member's machine, or a member of BIHA_CLUSTER_MANAGEMENT_ROLE"
         ));

@@ -41,7 +41,7 @@ pub struct ServiceMode {
 pub fn run(args: &ServiceMode) -> Result<()> {
     let login = connect::login(&args.connect)?;
     let mut client = login.connect().map_err(|e| connect::explain(&args.connect, e))?;
-    version::require_supported(&mut client)?;
+    version::require_library(&mut client)?;
     let on = args.state == OnOff::On;
     if !on
         && let Ok((view, _)) = read_view(&mut client)

@@ -12,7 +12,7 @@ use std::sync::{Arc, Once};
 
 use anyhow::Result;
 use biha_core::Diagnostic;
-use openssl::ssl::{Ssl, SslContext, SslVerifyMode};
+use openssl::ssl::{ErrorCode, Ssl, SslContext, SslVerifyMode};
 use openssl::x509::X509VerifyResult;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_openssl::SslStream;
@@ -129,6 +129,11 @@ impl Tls {
             let verdict = stream.ssl().verify_result();
             if context.verify_mode() == SslVerifyMode::PEER && verdict != X509VerifyResult::OK {
                 return Err(rejected(verdict.to_string()));
+            }
+            if error.io_error().is_none()
+                && [ErrorCode::SYSCALL, ErrorCode::ZERO_RETURN].contains(&error.code())
+            {
+                return Err(io::ErrorKind::UnexpectedEof.into());
             }
             return Err(error.into_io_error().unwrap_or_else(io::Error::other));
         }

@@ -139,3 +139,15 @@ fn the_common_name_counts_without_an_alternative_name_of_the_hosts_type() {
         assert_eq!(accepts(&[&leaf], &[&leaf], host), expected, "{common_name} {names:?} {host}");
     }
 }
+
+#[test]
+fn a_server_that_closes_the_connection_has_refused_nothing() {
+    let client = Tls::attempts(&TlsOptions::verified_by_password(), "db").expect("configured").remove(0);
+    let closed = tokio::io::join(tokio::io::empty(), tokio::io::sink());
+    let error = crate::http::runtime()
+        .expect("a runtime")
+        .block_on(client.connect(closed))
+        .err()
+        .expect("no handshake");
+    assert!(!is_tls_error(&error), "{error}");
+}

@@ -5,7 +5,7 @@ use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::release::Release;
-use biha_cluster_tests::run::find_bihactl;
+use biha_cluster_tests::run::{both_streams, find_bihactl, output};
 use biha_cluster_tests::scenario::run;
 
 use crate::common::{LONG_ENOUGH, expect_exit};
@@ -62,6 +62,10 @@ fn opens_whole(name: &str, version: &str) {
         if !is_supported {
             let refusal = expect_exit(cluster, leader, &["restart", "--rolling"], 1)?;
             ensure!(refusal.contains("ALTER EXTENSION biha UPDATE"), "{refusal}");
+            let status = both_streams(&output(
+                leader.runner.command(&cluster.bihactl).args(["status", "-D"]).arg(&leader.data),
+            )?);
+            ensure!(status.contains("LEADER_RW"), "{status}");
         }
         leader.biha("ALTER EXTENSION biha UPDATE")?;
         cluster.settle()?;
@@ -124,25 +128,32 @@ fn a_cluster_of_0_7_0_opens_whole() {
     opens_whole(test_name!(), "0.7.0");
 }
 
-/// The older nodes continue as a cluster, and accept the new one when they have been upgraded too.
+/// An operator overlooks the upgrade notes, and upgrades node by node. The upgraded majority lacks the old leader's last commits.
 #[test]
 fn a_node_beside_older_ones_names_the_way_to_upgrade() {
     let mut lines = Kind::Voter.lines();
     lines.push(expect("before 0.7.0", "that is the refusal"));
-    run(test_name!(), Cluster::builder().release(Release::require("0.6.0")), &lines, |cluster, _| {
+    run(test_name!(), Kind::Voter.cluster().release(Release::require("0.6.0")), &lines, |cluster, _| {
         let leader = cluster.wait_healthy(LONG_ENOUGH)?;
-        let [new, old] = cluster.others(leader.id)[..] else { anyhow::bail!("there are not three nodes") };
-        cluster.install_this_release(new.id)?;
-        let mark = new.log_mark();
-        new.restart(StopMode::Fast)?;
-        new.wait_log(mark, "runs a version of biha before 0.7.0", LONG_ENOUGH)?;
-        leader.query("CREATE TABLE written ()")?;
-        for node in [old, leader] {
+        let (follower, referee) = (cluster.others(leader.id)[0], cluster.referee());
+        let upgrade = |node: &Node| {
             cluster.install_this_release(node.id)?;
+            let mark = node.log_mark();
             node.restart(StopMode::Fast)?;
-        }
+            // The refusal comes two seconds after the old leader's hello, which is enough for an election.
+            node.wait_log(
+                mark,
+                &format!("node {} runs a version of biha before 0.7.0", leader.id),
+                LONG_ENOUGH,
+            )
+        };
+        upgrade(follower)?;
+        leader.query("CREATE TABLE written ()")?;
+        upgrade(referee)?;
+        cluster.install_this_release(leader.id)?;
+        leader.restart(StopMode::Fast)?;
         cluster.wait_healthy(LONG_ENOUGH)?.biha("ALTER EXTENSION biha UPDATE")?;
         cluster.wait_caught_up(LONG_ENOUGH)?;
-        new.query("TABLE written").map(drop)
+        follower.query("TABLE written").map(drop)
     });
 }
