@@ -252,7 +252,8 @@ impl Run {
     fn switch_over(&mut self, leader: NodeId, target: NodeId) -> Result<(), String> {
         let (term, mut closed_since) = (self.cluster.host(leader).disk.hard.term, None);
         // Half of the leaders may seal their WAL.
-        if self.cluster.now.is_multiple_of(2) {
+        self.cluster.seals = self.cluster.now.is_multiple_of(2);
+        if self.cluster.seals {
             self.cluster.announce_revisions(leader);
         }
         self.user(leader, Command::SetLeader(target));

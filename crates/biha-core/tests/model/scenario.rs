@@ -88,6 +88,8 @@ pub struct Scenario {
     /// What must be reachable.
     pub reaches: &'static [&'static str],
     pub mutation: Option<Mutation>,
+    /// Whether an agent seals the WAL when it may. Otherwise it chooses a fast shutdown.
+    pub seals: bool,
     /// What has happened before the model begins.
     pub before: fn(&mut Turn),
 }
@@ -116,6 +118,7 @@ impl Scenario {
             cold: false,
             reaches: &[],
             mutation: None,
+            seals: false,
             before: |_| {},
         }
     }

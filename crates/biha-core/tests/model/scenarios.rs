@@ -153,18 +153,9 @@ pub fn hand_over() -> Scenario {
     }
 }
 
-/// As [`hand_over`], but the leader seals its WAL, because the followers have announced that they understand a seal.
+/// As [`hand_over`], but the leader seals its WAL.
 pub fn sealed_hand_over() -> Scenario {
-    Scenario {
-        name: "sealed hand-over",
-        before: |turn| {
-            for follower in [2, 3] {
-                turn.hear(NodeId(follower), NodeId(1), Message::Reads(wire::REVISION));
-            }
-        },
-        reaches: &[SEALED, SECOND_TERM],
-        ..hand_over()
-    }
+    Scenario { name: "sealed hand-over", seals: true, reaches: &[SEALED, SECOND_TERM], ..hand_over() }
 }
 
 /// Four nodes, one of which is removed.

@@ -63,9 +63,11 @@ impl Turn<'_> {
             return;
         }
         if order == Order::SealAndRestart {
-            let sealed_at = Some(self.state.host(id).server.log.end().lsn);
-            self.step(id, Input::Server(ServerStatus { sealed_at, ..self.status(id) }));
-            self.state.host_mut(id).server.mode = Mode::Draining;
+            if self.model.seals {
+                let sealed_at = Some(self.state.host(id).server.log.end().lsn);
+                self.step(id, Input::Server(ServerStatus { sealed_at, ..self.status(id) }));
+                self.state.host_mut(id).server.mode = Mode::Draining;
+            }
             self.restart(id, None, true);
             return;
         }

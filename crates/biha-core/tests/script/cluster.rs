@@ -82,6 +82,7 @@ impl Scene {
                 let (ms, site) = (args.number()?, args.nodes()?);
                 self.cluster.net.line = (site.into_iter().collect(), ms);
             }
+            "seals" => self.cluster.seals = true,
             "hears-revisions" => self.each(args, |cluster, id| cluster.announce_revisions(id))?,
             "has-consumers" => self.each(args, |cluster, id| {
                 cluster.host_mut(id).server.has_consumers = true;

@@ -63,6 +63,8 @@ pub struct Cluster {
     pub mutations: Vec<Mutation>,
     /// A server was promoted by hand in this run.
     pub promoted_by_hand: bool,
+    /// Whether an agent seals the WAL when it may. Otherwise it chooses a fast shutdown, as on a quiet server.
+    pub seals: bool,
     /// A script has removed flushed WAL.
     pub disks_lose_wal: bool,
     /// The record of doubts, which every running node learns at once.
@@ -94,6 +96,7 @@ impl Cluster {
             doubts: Doubts::default(),
             next_commit: 0,
             order_delay: BTreeMap::new(),
+            seals: false,
             order_fails: BTreeMap::new(),
             trace: Vec::new(),
             tracing: true,

@@ -272,6 +272,10 @@ impl Cluster {
                 self.begin_exit(id, drain, After::Start(rewind));
                 return;
             }
+            Order::SealAndRestart if !self.seals => {
+                self.begin_exit(id, true, After::Start(None));
+                return;
+            }
             Order::SealAndRestart => {
                 let host = self.host_mut(id);
                 host.server.mode = Mode::Draining;
@@ -296,7 +300,7 @@ impl Cluster {
         self.poke(id);
     }
 
-    /// The running nodes tell this node that they are of the current release. Without that, a simulated leader never seals its WAL.
+    /// The running nodes tell this node that they are of the current release.
     pub fn announce_revisions(&mut self, to: NodeId) {
         for from in self.ids().into_iter().filter(|from| *from != to) {
             let Some(node) = &self.host(from).controller else { continue };

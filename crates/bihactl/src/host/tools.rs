@@ -409,7 +409,10 @@ mod tests {
             let processor = rustix::thread::sched_getcpu().to_string();
             let mut parent = Command::new("taskset");
             parent.args(["-c", &processor]).arg(std::env::current_exe().expect("the test program"));
-            parent.args(["--exact", "tools::tests::a_supervised_program_ends_with_bihactl_at_any_moment"]);
+            parent.args([
+                "--exact",
+                "host::tools::tests::a_supervised_program_ends_with_bihactl_at_any_moment",
+            ]);
             // The output ends when the last process has closed it.
             let output = parent.env(IS_CHILD, "1").output().expect("runs");
             let errors = String::from_utf8_lossy(&output.stderr);

@@ -54,6 +54,10 @@ fn collect(directory: &Path, found: &mut Vec<(PathBuf, String)>) {
             let text = fs::read_to_string(&path).unwrap().replace("#[cfg(test)]\nmod tests;", "");
             let text = text.replace("#[cfg(test)]\nmod reference;", "");
             let code = text.split("\n#[cfg(test)]").next().unwrap();
+            // An attribute within a function applies to the next line.
+            let mut parts = code.split("#[cfg(test)]\n");
+            let first = parts.next().unwrap().to_owned();
+            let code = parts.fold(first, |code, part| code + part.split_once('\n').unwrap().1);
             let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
             found.push((path, lines.collect::<Vec<_>>().join("\n")));
         }

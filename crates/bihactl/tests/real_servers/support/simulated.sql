@@ -56,3 +56,13 @@ LANGUAGE sql AS $$ SELECT 'writes', true, 'it is a stand-in', NULL $$;
 CREATE FUNCTION biha.kept_slots(
     OUT name text, OUT ready bool, OUT active bool, OUT kept_bytes bigint, OUT budget_bytes bigint, OUT seconds_left bigint
 ) RETURNS SETOF record LANGUAGE plpgsql AS 'BEGIN END';
+
+CREATE FUNCTION biha.file_settings()
+RETURNS TABLE (name text, value text, file text, line integer)
+LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+AS $$
+    SELECT lower(f.name COLLATE "C"), f.setting, f.sourcefile, f.sourceline
+    FROM pg_file_settings f
+    WHERE f.name IS NOT NULL AND f.setting IS NOT NULL
+    ORDER BY f.seqno
+$$;

@@ -10,7 +10,7 @@ const TABLES: &str = include_str!("../../../../../sql/upgrade_tasks.sql");
 const VIEWS_AND_GRANTS: &str =
     concat!(include_str!("../../../../../sql/views.sql"), include_str!("../../../../../sql/grants.sql"));
 /// Further functions that bihactl calls, and that may return nothing.
-const CALLED: [&str; 3] = ["biha.problems(", "biha.file_settings(", "biha.client_rule_lines("];
+const CALLED: [&str; 2] = ["biha.problems(", "biha.client_rule_lines("];
 
 pub fn script() -> String {
     let empty: String = INSTALL_SCRIPT.split("CREATE ").filter_map(empty_routine).collect();
