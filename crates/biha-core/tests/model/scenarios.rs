@@ -120,7 +120,7 @@ pub fn consumer_during_shutdown() -> Scenario {
         before: |turn| {
             turn.command(NodeId(1));
             turn.run_until(|turn| {
-                matches!(turn.state.host(NodeId(1)).order, Some((_, Order::Restart { .. }, _)))
+                matches!(turn.state.host(NodeId(1)).order, Some((_, Order::SealAndRestart, _)))
             });
             turn.isolate(NodeId(1));
             turn.commit(NodeId(1));
