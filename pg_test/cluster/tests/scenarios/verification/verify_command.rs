@@ -270,6 +270,7 @@ fn the_comparison_is_throttled_canceled_and_refused() {
         leader.wait_value("the cancellation", sessions, "0", LONG_ENOUGH)?;
 
         leader.biha("ALTER FUNCTION biha.verify RENAME TO absent")?;
+        leader.biha("UPDATE pg_extension SET extversion = '0.4.0' WHERE extname = 'biha'")?;
         let said = verify(cluster, leader, &[], FAILED)?;
         ensure!(said.contains("ALTER EXTENSION biha UPDATE"), "{said}");
         Ok(())

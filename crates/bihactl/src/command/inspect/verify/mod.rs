@@ -11,7 +11,7 @@ use crate::connect::{self, Connect};
 use crate::hint::{self};
 use crate::outcome::{Advice, failed, incomplete, refused};
 use crate::sql::verification::{Comparison, Finding, Progress, Request};
-use crate::sql::{Client, NodeView, SqlError, can_call, describe, read_view};
+use crate::sql::{Client, NodeView, SqlError, can_call, describe, read_view, version};
 use crate::terminal::progress_bar::ProgressBar;
 use crate::ui;
 
@@ -112,6 +112,7 @@ fn connect_to_data_node(args: &Connect) -> Result<Client> {
 }
 
 fn check_function(client: &mut Client) -> Result<()> {
+    version::require_supported(client)?;
     if can_call(client, "biha.verify(text[], text[], bigint, interval, boolean)")? {
         return Ok(());
     }
