@@ -58,7 +58,6 @@ pub struct Relation {
     /// The increment of a sequence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub increment: Option<i64>,
-    /// Versions before 0.7.0 do not report this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_index: bool,
 }

@@ -95,8 +95,7 @@ impl Server {
     fn has_configuration_of(&self, other: &Server) -> bool {
         let beyond_config = |view: &ClusterView| {
             let sites: Vec<String> = view.nodes.iter().map(|node| node.site.clone()).collect();
-            let voting_site = view.voting_site.clone().unwrap_or_default();
-            (sites, voting_site, view.evicted.clone(), view.sync_sites, view.sync_sites_now)
+            (sites, view.voting_site.clone(), view.evicted.clone(), view.sync_sites, view.sync_sites_now)
         };
         self.configuration == other.configuration && beyond_config(&self.view) == beyond_config(&other.view)
     }

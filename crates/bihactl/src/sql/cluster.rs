@@ -15,7 +15,7 @@ use super::optional::can_call;
 
 use super::{Client, Configuration, Login, NoAnswer, Scheduled, read_rotation};
 use crate::interrupt;
-use crate::outcome::refused;
+use crate::outcome::{is_refusal, refused};
 
 /// Timeout for querying each member. The answer is only a note in the output, and must not hold up the rest.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -171,8 +171,8 @@ pub struct ClusterView {
     pub service_mode: bool,
     /// Do the members encrypt their connections, and verify each other's servers?
     pub requires_encryption: bool,
-    /// The site that has the votes; empty if each node's vote is its own, and `None` if the server does not know of that.
-    pub voting_site: Option<String>,
+    /// The site that has the votes; empty if each node's vote is its own.
+    pub voting_site: String,
     /// WAL files that the leader has finished and not archived; `None` if nothing is archived.
     pub archive_behind: Option<i64>,
     pub backups: BackupState,
@@ -310,7 +310,7 @@ SELECT c.id::int, c.host::text, c.port::int, c.biha_port::int, c.mode::text, c.j
        coalesce(current_setting('biha.service_mode', true), '') = 'on',
        nullif(current_setting('biha.archive_behind', true), '')::bigint,
        coalesce(nullif(current_setting('biha.sites', true), '')::json ->> c.id::text, ''),
-       current_setting('biha.voting_site', true),
+       coalesce(current_setting('biha.voting_site', true), ''),
        nullif(current_setting('biha.sync_sites', true), '')::int, nullif(current_setting('biha.sync_sites_now', true), '')::int,
        ARRAY(SELECT json_object_keys(nullif(current_setting('biha.given_up_nodes', true), '')::json)::int),
        coalesce(current_setting('biha.sync_sites_behind', true), '') = 'on',
@@ -511,11 +511,13 @@ pub fn find_leader(login: &Login) -> Result<Option<(Client, ClusterView)>> {
         match leader_known_to(&login.at(host, *port)) {
             Ok(Some((mut client, view))) => {
                 if view.writable() {
-                    super::version::require_supported(&mut client)?;
+                    super::version::require_objects(&mut client)?;
                 }
                 return Ok(Some((client, view)));
             }
             Ok(None) => answered = true,
+            // The server has answered, and its version is too old.
+            Err(e) if is_refusal(&e) => return Err(e),
             Err(e) => failures.push(e),
         }
         interrupt::check()?;

@@ -22,7 +22,7 @@ const HELD_BACK: &str = "SELECT coalesce(current_setting('biha.waiting_settings'
 const RULES: &str = "SELECT rule FROM biha.client_rules()";
 const MAPS: &str = "SELECT mapping FROM biha.user_name_maps()";
 const UNLOADED: &str = "SELECT file FROM biha.unloaded_files()";
-/// A server with an older library has the function, but cannot run it.
+/// A server that runs without biha has the function, but cannot run it.
 const HAS_PARAMETERS: &str = "SELECT FROM pg_settings WHERE name = 'biha.parameters_version'";
 const PARAMETERS: &str = "SELECT version, refused_version, error FROM biha.parameter_status()";
 

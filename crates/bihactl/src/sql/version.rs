@@ -7,7 +7,7 @@ use crate::outcome::{Advice, refused};
 
 const OLDEST: &str = "0.7.0";
 /// A library does not tell its version, so the query looks for a setting of every version and for one that came with [`OLDEST`].
-const HAS_OLD_LIBRARY: &str = "SELECT pg_settings_get_flags('biha.nquorum') IS NOT NULL AND pg_settings_get_flags('biha.replaced_data_bytes') IS NULL";
+const HAS_OLD_LIBRARY: &str = "SELECT pg_settings_get_flags('biha.trust_refused') IS NOT NULL AND pg_settings_get_flags('biha.replaced_data_bytes') IS NULL";
 const OBJECTS: &str = "SELECT extversion FROM pg_extension WHERE extname = 'biha'";
 
 /// Whether the first version precedes the second.
@@ -32,9 +32,14 @@ pub fn require_library(client: &mut Client) -> Result<()> {
     )))
 }
 
-/// Also refuses SQL objects that are too old. A database without the extension fails at the caller's query.
+/// Refuses a server whose library or SQL objects are too old.
 pub fn require_supported(client: &mut Client) -> Result<()> {
     require_library(client)?;
+    require_objects(client)
+}
+
+/// Refuses SQL objects that are too old. A database without the extension fails at the caller's query.
+pub(super) fn require_objects(client: &mut Client) -> Result<()> {
     match outdated_objects(client)? {
         Some(OutdatedObjects { text, remedy }) => Err(refused(text).hint(remedy)),
         None => Ok(()),

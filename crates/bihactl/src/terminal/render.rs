@@ -368,7 +368,7 @@ pub(crate) mod tests {
             lossless_why: "asynchronous".to_owned(),
             service_mode: false,
             requires_encryption: false,
-            voting_site: Some(String::new()),
+            voting_site: String::new(),
             archive_behind: Some(FEW_FILES),
             nodes: vec![leader, node(2, "FOLLOWER"), lost],
             ..ClusterView::default()

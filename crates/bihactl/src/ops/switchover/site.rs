@@ -41,9 +41,9 @@ pub fn target<'a>(view: &'a ClusterView, site: &str) -> Result<Option<&'a NodeVi
     Err(refused(format!("no node at site \"{site}\" could lead now")).hint(hint.to_string()))
 }
 
-/// Must the votes come to this site before one of its nodes can lead? Servers of older versions cannot move them.
+/// Must the votes come to this site before one of its nodes can lead?
 pub fn is_without_votes(view: &ClusterView, site: &str) -> bool {
-    let Some(voting_site) = &view.voting_site else { return false };
+    let voting_site = &view.voting_site;
     let votes = |node: &NodeView| node.site == site && !node.is_referee() && node.can_vote;
     let is_there = view.nodes.iter().any(|node| node.site == site);
     is_there && (!voting_site.is_empty() && voting_site != site || !view.nodes.iter().any(votes))
@@ -369,17 +369,15 @@ mod tests {
 
     #[test]
     fn a_site_needs_votes_to_lead() {
-        let mut view = ClusterView { voting_site: Some(String::new()), ..view() };
+        let mut view = view();
         assert!(!is_without_votes(&view, "south"));
         view.nodes[2].can_vote = false;
         assert!(!is_without_votes(&view, "south"));
         view.nodes[3].can_vote = false;
         assert!(is_without_votes(&view, "south") && !is_without_votes(&view, "east"));
         assert_eq!(votes_elsewhere(&view, "south"), [1, 2]);
-        view.voting_site = Some("south".to_owned());
+        view.voting_site = "south".to_owned();
         assert!(is_without_votes(&view, "north"), "the cluster would go back to south by itself");
-        view.voting_site = None;
-        assert!(!is_without_votes(&view, "south"), "an older version cannot move votes");
     }
 
     #[test]

@@ -48,7 +48,7 @@ fn opens_whole(name: &str, version: &str) {
         ensure!(!events.is_empty(), "the old release has no history");
         let is_supported = version == "0.7.0";
         if !is_supported {
-            let refusal = expect_exit(cluster, leader, &["restart", "--rolling"], 2)?;
+            let refusal = expect_exit(cluster, leader, &["restart", "--rolling"], 1)?;
             ensure!(refusal.contains("stop all servers"), "{refusal}");
         }
 
