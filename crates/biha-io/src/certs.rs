@@ -5,7 +5,7 @@ use std::fmt;
 use biha_core::{ClusterId, NodeId};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, date_time_ymd,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -39,9 +39,14 @@ fn params(name: String) -> CertificateParams {
     params
 }
 
+/// Handshakes are part of a failover's pause, and are several times slower with rcgen's default curve, P-384.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+}
+
 /// Makes a new authority for a cluster.
 pub fn authority(cluster: ClusterId) -> Result<Certificate, rcgen::Error> {
-    let key = KeyPair::generate()?;
+    let key = new_key()?;
     let mut params = params(authority_name(cluster));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -55,7 +60,7 @@ pub const NO_MEMBER: NodeId = NodeId(0);
 /// Makes a node's certificate, signed by the cluster's authority.
 pub fn node(authority: &Certificate, cluster: ClusterId, node: NodeId) -> Result<Certificate, rcgen::Error> {
     let issuer = Issuer::from_ca_cert_pem(&authority.certificate, KeyPair::from_pem(&authority.key)?)?;
-    let key = KeyPair::generate()?;
+    let key = new_key()?;
     let name = certificate_name(cluster, node);
     let mut params = params(name.clone());
     params.subject_alt_names = vec![rcgen::SanType::DnsName(name.try_into()?)];
@@ -132,6 +137,15 @@ mod tests {
         assert!(tls.check_name(cluster, NodeId(1)).is_ok());
         assert!(tls.check_name(cluster, NodeId(2)).is_err());
         assert!(tls.check_name(ClusterId(1), NodeId(1)).is_err());
+    }
+
+    #[test]
+    fn all_keys_are_on_the_curve_p256() {
+        let ca = authority(ClusterId(1)).expect("authority");
+        let one = node(&ca, ClusterId(1), NodeId(1)).expect("node");
+        for key in [ca.key, one.key] {
+            assert_eq!(KeyPair::from_pem(&key).expect("key").algorithm(), &PKCS_ECDSA_P256_SHA256);
+        }
     }
 
     #[test]
