@@ -23,7 +23,7 @@ use crate::pg::processes::{wait, worker};
 use crate::pg::progress::Scan;
 use crate::pg::sessions::{backends, database_check, quiet_session};
 use crate::pg::task::{Launcher, Task, Urgency, shortage};
-use crate::pg::{clock, process, recovery};
+use crate::pg::{clock, process, recovery, xlog};
 
 /// How often all checks run.
 const INTERVAL: Duration = Duration::from_secs(15);
@@ -209,8 +209,12 @@ impl Server for OwnServer {
         quiet_session::transaction(|| Spi::run(statement).map_err(Diagnostic::of))
     }
 
-    fn is_read_only_by_default(&self) -> Option<bool> {
-        Some(shared().is_read_only_by_default.load(SeqCst))
+    fn is_read_only_by_default(&self) -> bool {
+        shared().is_read_only_by_default.load(SeqCst)
+    }
+
+    fn limits_member_slots(&self) -> bool {
+        xlog::member_wal_limit().is_some()
     }
 
     fn would_start(&mut self, suspects: Option<&str>) -> Result<bool, Diagnostic> {

@@ -105,7 +105,6 @@ pub fn check(subject: &mut Subject<'_>) -> Answer<String> {
             remedy,
         );
     }
-    subject.require("pg_ls_archive_statusdir()")?;
     let backlog: Backlog = subject.row(BACKLOG)?;
     if backlog.bytes > MAX_BACKLOG || backlog.seconds > MAX_WAIT_SECONDS {
         let detail = format!(

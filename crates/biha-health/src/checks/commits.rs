@@ -72,7 +72,6 @@ struct Standby {
 type Standbys = BTreeMap<NodeId, Standby>;
 
 pub fn check(subject: &mut Subject<'_>) -> Answer<String> {
-    subject.require_statistics()?;
     let (cluster, began) = (subject.cluster, Instant::now());
     let leader: Leader = subject.row(LEADER)?;
     let mut waiting: BTreeSet<String> = subject.value(WAITING_COMMITS)?;

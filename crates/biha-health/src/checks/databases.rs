@@ -136,16 +136,7 @@ pub fn check(subject: &mut Subject<'_>) -> Answer<String> {
 
 /// A database may be closed or read-only on purpose, so that is critical only if no database of an application accepts writes.
 fn report_restrictions(subject: &mut Subject<'_>, databases: &[Database]) -> Answer<()> {
-    let place = |subject: &mut Subject<'_>| -> Answer<Option<Place>> {
-        Ok(subject
-            .optional_rows("biha.read_only_default()", "SELECT file, line FROM biha.read_only_default()")?
-            .pop())
-    };
-    let by_default = subject.cluster.is_writable()
-        && match subject.server.is_read_only_by_default() {
-            Some(in_force) => in_force,
-            None => place(subject)?.is_some(),
-        };
+    let by_default = subject.cluster.is_writable() && subject.server.is_read_only_by_default();
     let inherits = |database: &Database| {
         database.read_only.map_or(by_default, |setting| setting.is_on && setting.is_global)
     };
@@ -156,7 +147,8 @@ fn report_restrictions(subject: &mut Subject<'_>, databases: &[Database]) -> Ans
         Severity::Warning
     };
     if databases.iter().any(inherits) {
-        let place = place(subject)?;
+        let query = "SELECT file, line FROM biha.read_only_default()";
+        let place = subject.optional_rows("biha.read_only_default()", query)?.pop();
         subject.problems.push(read_only_default(place, severity));
     }
     for database in databases {

@@ -199,6 +199,26 @@ mod tests {
         }
 
         fn pause(&mut self, _time: Duration) {}
+
+        fn text_in(&mut self, _database: u32, _query: &str) -> Result<String, Diagnostic> {
+            Err("timeout".into())
+        }
+
+        fn write(&mut self, _statement: &str) -> Result<(), Diagnostic> {
+            Err("timeout".into())
+        }
+
+        fn is_read_only_by_default(&self) -> bool {
+            false
+        }
+
+        fn limits_member_slots(&self) -> bool {
+            true
+        }
+
+        fn would_start(&mut self, _suspects: Option<&str>) -> Result<bool, Diagnostic> {
+            Err("timeout".into())
+        }
     }
 
     #[test]

@@ -40,7 +40,6 @@ SELECT data.directory, data.free_bytes AS data, wal.free_bytes AS wal,
        (SELECT coalesce(sum(size), 0)::bigint FROM pg_ls_waldir()) AS wal_size,
        (SELECT max(size)
         FROM unnest('{max_slot_wal_keep_size,wal_keep_size,max_wal_size}'::text[]) name, pg_size_bytes(current_setting(name)) size) AS wal_limit,
-       (SELECT source = 'default' FROM pg_settings WHERE name = 'max_slot_wal_keep_size') AS is_limit_unset,
        current_setting('max_slot_wal_keep_size') = '-1' AS is_unlimited
 FROM biha.free_space() data, biha.free_space() wal
 WHERE data.holds = 'data' AND wal.holds = 'wal'";
@@ -52,7 +51,6 @@ pub fn connections(subject: &mut Subject<'_>) -> Answer<String> {
         /// The slots that are not reserved.
         limit: i32,
     }
-    subject.require_statistics()?;
     let Connections { used, limit } = subject.row(CONNECTIONS)?;
     if used * 10 >= limit * 9 {
         let remedy = "New clients are refused at the limit, which follows from max_connections. To see who holds them: SELECT usename, \
@@ -141,6 +139,7 @@ struct FreeSpace {
     /// The largest of the settings that determine the size of pg_wal.
     wal_limit: i64,
     /// biha's own limit applies instead.
+    #[serde(skip)]
     is_limit_unset: bool,
     is_unlimited: bool,
 }
@@ -191,7 +190,8 @@ pub fn disk_space(subject: &mut Subject<'_>) -> Answer<String> {
         total_bytes: i64,
     }
     subject.require("biha.free_space()")?;
-    let space: FreeSpace = subject.row(FREE_SPACE)?;
+    let space =
+        FreeSpace { is_limit_unset: subject.server.limits_member_slots(), ..subject.row(FREE_SPACE)? };
     space.problem().into_iter().for_each(|problem| subject.add(problem));
     for Disk { directory, free_bytes, total_bytes } in
         subject.optional_rows("biha.disk_usage()", "SELECT * FROM biha.disk_usage() WHERE low")?

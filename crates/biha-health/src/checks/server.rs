@@ -10,39 +10,35 @@ use super::Depth;
 use crate::cluster::Cluster;
 use crate::{Code, Problem, Severity};
 
-/// A session in `biha_db`.
+/// A superuser's session in `biha_db`, in a process of the server.
 pub trait Server {
     /// Runs a query with one column of text, in a transaction of its own.
     fn texts(&mut self, query: &str) -> Result<Vec<String>, Diagnostic>;
 
     fn pause(&mut self, time: Duration);
 
-    /// Runs a query with one value of text in another database. Only the server's own processes can do so.
-    fn text_in(&mut self, _database: u32, _query: &str) -> Result<String, Diagnostic> {
-        Err("only the server can query its other databases".into())
-    }
+    /// Runs a query with one value of text in another database.
+    fn text_in(&mut self, database: u32, query: &str) -> Result<String, Diagnostic>;
 
     /// Runs a statement that writes, in a transaction of its own.
-    fn write(&mut self, _statement: &str) -> Result<(), Diagnostic> {
-        Err("only the server changes biha's tables".into())
-    }
+    fn write(&mut self, statement: &str) -> Result<(), Diagnostic>;
 
-    /// Whether the server's settings in force turn on `default_transaction_read_only`. Only the server's own processes can tell.
-    fn is_read_only_by_default(&self) -> Option<bool> {
-        None
-    }
+    /// Whether the server's settings in force turn on `default_transaction_read_only`.
+    fn is_read_only_by_default(&self) -> bool;
+
+    /// Whether biha limits the members' slots itself, because `max_slot_wal_keep_size` is not set. A query would have to compute all
+    /// rows of `pg_settings`.
+    fn limits_member_slots(&self) -> bool;
 
     /// Whether the server would start with its present files, or why that is unknown. `suspects` are the lines that PostgreSQL's views
-    /// mark as errors. They decide only where no trial start can be made.
-    fn would_start(&mut self, suspects: Option<&str>) -> Result<bool, Diagnostic> {
-        Ok(suspects.is_none())
-    }
+    /// mark as errors.
+    fn would_start(&mut self, suspects: Option<&str>) -> Result<bool, Diagnostic>;
 }
 
 /// Why a check has no result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Skipped {
-    /// The server's release lacks a function, or the user lacks a privilege.
+    /// The check does not apply, or the SQL objects lack a function.
     Unavailable(String),
     /// A query has failed or timed out.
     Failed(Diagnostic),
@@ -101,38 +97,22 @@ impl Subject<'_> {
         self.row::<Row<T>>(&format!("SELECT ({expression}) AS value")).map(|row| row.value)
     }
 
-    /// Fails unless the function can be called. An attempt would leave an error in the server's log.
+    /// Fails unless the function exists. The SQL objects may be those of any release, because their update needs a leader.
     pub fn require(&mut self, function: &str) -> Answer<()> {
-        Err(Skipped::Unavailable(
-            match self.value(&format!("has_function_privilege(to_regprocedure('{function}'), 'EXECUTE')"))? {
-                Some(true) => return Ok(()),
-                Some(false) => format!("this user may not call {function}. Use -D on a member's machine"),
-                None => format!(
-                    "the cluster has no {function} yet. In biha_db on the leader: ALTER EXTENSION biha UPDATE"
-                ),
-            },
-        ))
+        if self.has(function)? {
+            return Ok(());
+        }
+        Err(Skipped::Unavailable(format!(
+            "the cluster has no {function} yet. In biha_db on the leader: ALTER EXTENSION biha UPDATE"
+        )))
     }
 
     pub fn has(&mut self, function: &str) -> Answer<bool> {
-        match self.require(function) {
-            Err(Skipped::Unavailable(_)) => Ok(false),
-            answer => answer.map(|()| true),
-        }
+        self.value(&format!("to_regprocedure('{function}') IS NOT NULL"))
     }
 
     /// The rows of a query that needs this function; none if the function is unavailable.
     pub fn optional_rows<Row: DeserializeOwned>(&mut self, function: &str, query: &str) -> Answer<Vec<Row>> {
         if self.has(function)? { self.rows(query) } else { Ok(Vec::new()) }
-    }
-
-    /// Fails if the statistics views hide other roles' sessions.
-    pub fn require_statistics(&mut self) -> Answer<()> {
-        let reason = || {
-            Skipped::Unavailable(
-                "this user may not read the statistics. Grant biha_monitoring to the user".to_owned(),
-            )
-        };
-        self.value::<bool>("pg_has_role('pg_read_all_stats', 'USAGE')")?.then_some(()).ok_or_else(reason)
     }
 }

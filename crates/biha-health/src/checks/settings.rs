@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 
 use super::server::{Answer, Skipped, Subject};
 use crate::Severity::{Error, Warning};
+use crate::text::counted;
 use crate::{Code, Problem};
 
 /// How many days before its expiry a certificate is to be replaced.
@@ -42,7 +43,6 @@ const CERTIFICATES: [Certificate; 2] = [
 ];
 
 pub fn certificate(subject: &mut Subject<'_>) -> Answer<String> {
-    subject.require("pg_read_binary_file(text)")?;
     let (mut results, mut files) = (Vec::new(), Vec::new());
     for Certificate { switch, file, purpose, remedy } in CERTIFICATES {
         let content = format!(
@@ -64,7 +64,7 @@ pub fn certificate(subject: &mut Subject<'_>) -> Answer<String> {
         results.push(format!("the certificate for {purpose} is valid for {days} days"));
         let (severity, state) = match days {
             ..0 => (Error, "has expired".to_owned()),
-            0..CERTIFICATE_DAYS => (Warning, format!("expires in {days} days")),
+            0..CERTIFICATE_DAYS => (Warning, format!("expires in {}", counted(days.unsigned_abs(), "day"))),
             _ => continue,
         };
         let detail = format!("the certificate for {purpose} {state}");

@@ -18,8 +18,7 @@ const SLOTS: &str = "\
 SELECT slot_name AS name, active, wal_status, safe_wal_size AS safe,
        coalesce(pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())
                                      ELSE pg_current_wal_lsn() END, restart_lsn), 0)::bigint AS kept,
-       coalesce((to_jsonb(s) ->> 'synced')::bool, false) AS is_copy, age(xmin) AS xmin_age, age(catalog_xmin) AS catalog_xmin_age,
-       (SELECT source = 'default' FROM pg_settings WHERE name = 'max_slot_wal_keep_size') AS is_limit_unset
+       coalesce((to_jsonb(s) ->> 'synced')::bool, false) AS is_copy, age(xmin) AS xmin_age, age(catalog_xmin) AS catalog_xmin_age
 FROM pg_replication_slots s
 WHERE NOT temporary
 ORDER BY slot_name";
@@ -35,6 +34,7 @@ struct Slot {
     /// Bytes that may be written until it loses WAL; `None` if there is no limit.
     safe: Option<i64>,
     /// biha limits the members' slots itself.
+    #[serde(skip)]
     is_limit_unset: bool,
     /// Bytes of WAL that it keeps.
     kept: i64,
@@ -58,6 +58,9 @@ struct KeptSlot {
 
 pub fn check(subject: &mut Subject<'_>) -> Answer<String> {
     let (mut slots, leads): (Vec<Slot>, _) = (subject.rows(SLOTS)?, subject.cluster.leads());
+    for slot in &mut slots {
+        slot.is_limit_unset = subject.server.limits_member_slots();
+    }
     for kept in subject.optional_rows::<KeptSlot>("biha.kept_slots()", KEPT_SLOTS)? {
         if let Some(slot) = slots.iter_mut().find(|slot| kept.exists && slot.name == kept.name) {
             (slot.is_copy, slot.seconds_left) = (true, kept.seconds_left);
