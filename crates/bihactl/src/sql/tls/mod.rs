@@ -65,7 +65,12 @@ impl Tls {
             SslMode::Allow => [Ok(Tls::plain()), encrypted(Negotiation::Require, identity)],
             _ => [encrypted(Negotiation::Prefer, identity), Ok(Tls::plain())],
         };
-        attempts.into_iter().chain(anonymous).collect()
+        // libpq, too, continues without TLS if it cannot set TLS up.
+        attempts.into_iter().chain(anonymous).collect::<Result<_>>().or_else(|error| {
+            static WARNED: Once = Once::new();
+            WARNED.call_once(|| ui::warn(&format!("TLS is not used: {error:#}"), ""));
+            Ok(vec![Tls::plain()])
+        })
     }
 
     /// The same for the members' role, whose password is proven only by SCRAM, and with channel binding if the server can.

@@ -151,3 +151,21 @@ fn a_server_that_closes_the_connection_has_refused_nothing() {
         .expect("no handshake");
     assert!(!is_tls_error(&error), "{error}");
 }
+
+#[test]
+fn an_rsa_pss_signature_names_the_hash_for_channel_binding() {
+    let certificate = X509::from_pem(include_bytes!("rsa-pss-sha384.crt")).expect("valid");
+    let expected = certificate.digest(openssl::hash::MessageDigest::sha384()).expect("hashed");
+    assert_eq!(end_point_hash(&certificate), Some(expected.to_vec()));
+}
+
+#[test]
+fn an_unreadable_root_file_is_an_error_only_if_tls_is_required() {
+    let file = tempfile::NamedTempFile::new().expect("created");
+    let attempts = |mode: &str| {
+        let parameters = Parameters::parse(&format!("sslmode={mode} sslrootcert={}", file.path().display()))?;
+        Tls::attempts(&TlsOptions::new(&parameters)?, "db1")
+    };
+    assert!(attempts("require").is_err());
+    assert!(matches!(attempts("prefer").as_deref(), Ok([Tls { context: None, .. }])));
+}

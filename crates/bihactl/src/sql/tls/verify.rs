@@ -2,9 +2,11 @@
 
 use std::net::IpAddr;
 
+use openssl::asn1::Asn1Object;
 use openssl::hash::MessageDigest;
 use openssl::nid::Nid;
 use openssl::x509::X509;
+use x509_parser::signature_algorithm::RsaSsaPssParams;
 
 /// Compares the host with the alternative names, and with the first Common Name if no alternative name is of the host's type
 /// (`pgtls_verify_peer_name_matches_certificate_guts` in fe-secure-openssl.c).
@@ -40,11 +42,23 @@ fn matches_name(pattern: &str, host: &str) -> bool {
 
 /// The certificate's hash for SCRAM's channel binding `tls-server-end-point` (RFC 5929), if its signature algorithm defines one.
 pub fn end_point_hash(certificate: &X509) -> Option<Vec<u8>> {
-    let digest = match certificate.signature_algorithm().object().nid().signature_algorithms()?.digest {
+    let digest = match signature_digest(certificate)? {
         Nid::MD5 | Nid::SHA1 => MessageDigest::sha256(),
         other => MessageDigest::from_nid(other)?,
     };
     Some(certificate.digest(digest).ok()?.to_vec())
+}
+
+/// What OpenSSL's `X509_get_signature_info` returns, for which the crate has no function. RSA-PSS names its digest in a parameter.
+fn signature_digest(certificate: &X509) -> Option<Nid> {
+    let algorithm = certificate.signature_algorithm().object().nid();
+    if algorithm != Nid::RSASSAPSS {
+        return Some(algorithm.signature_algorithms()?.digest);
+    }
+    let der = certificate.to_der().ok()?;
+    let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
+    let parameters = RsaSsaPssParams::try_from(parsed.signature_algorithm.parameters.as_ref()?).ok()?;
+    Some(Asn1Object::from_str(&parameters.hash_algorithm_oid().to_id_string()).ok()?.nid())
 }
 
 /// Can bihactl verify a server with this certificate by channel binding? libpq then can, too.
