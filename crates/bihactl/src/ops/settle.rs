@@ -10,6 +10,7 @@ use biha_core::{Diagnostic, NodeId, failure};
 use biha_health::Code;
 
 use crate::interrupt;
+use crate::outcome::is_refusal;
 use crate::sql::{Client, ClusterView, Login, NoAnswer, NodeView, Refusal, health, read_view};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -46,6 +47,8 @@ pub fn wait(login: &Login, timeout: Duration) -> Result<Vec<String>> {
         let unmet = match poller.poll() {
             Ok(unmet) => unmet,
             Err(error) if NoAnswer::refusals(&error).iter().any(Refusal::is_denial) => return Err(error),
+            // The server's version is too old.
+            Err(error) if is_refusal(&error) => return Err(error),
             Err(error) => vec![format!("{error:#}")],
         };
         interrupt::check()?;

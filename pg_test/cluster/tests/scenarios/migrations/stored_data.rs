@@ -48,8 +48,10 @@ fn opens_whole(name: &str, version: &str) {
         ensure!(!events.is_empty(), "the old release has no history");
         let is_supported = version == "0.7.0";
         if !is_supported {
-            let refusal = expect_exit(cluster, leader, &["restart", "--rolling"], 1)?;
-            ensure!(refusal.contains("stop all servers"), "{refusal}");
+            for command in [["restart", "--rolling"], ["status", "--wait=600"]] {
+                let refusal = expect_exit(cluster, leader, &command, 1)?;
+                ensure!(refusal.contains("HINT:  Install this version on all nodes"), "{refusal}");
+            }
         }
 
         let followers = cluster.servers().filter(|server| server.id != leader.id);

@@ -46,7 +46,7 @@ fn magic_string(text: &str) -> Result<SecretText, Diagnostic> {
     }
     let bytes = files::read_small(std::io::stdin())
         .map_err(|error| failure!("could not read standard input: {error}"))?;
-    let read = String::from_utf8_lossy(&bytes);
+    let read = str::from_utf8(&bytes).map_err(|_| failure!("standard input is not in ASCII or UTF-8"))?;
     let line = read.lines().map(str::trim).rfind(|line| !line.is_empty());
     line.map(|line| line.to_owned().into())
         .ok_or_else(|| Diagnostic::new("there is no magic string on standard input"))
