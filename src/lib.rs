@@ -42,6 +42,7 @@ pub extern "C-unwind" fn _PG_init() {
     }
     lifecycle::minimum_settings::register();
     settings::guc::register();
+    settings::version::register();
     replay::register();
     agent::trial_start::register();
     agent::replaced_expiry::register();

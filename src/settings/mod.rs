@@ -10,6 +10,7 @@ pub mod parameters;
 pub mod programs;
 pub mod shadows;
 mod unreadable_files;
+pub mod version;
 
 /// Why a cluster parameter or a client rule cannot be set.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use biha_pgdata::paths;
 use tokio_postgres::{Error, Row};
 
 use super::Client;
-use super::lossy_text::LossyText;
+use super::lossy_text::lossy;
 use super::optional::{Answer, call, rows};
 use crate::conf::STANDBY_LIMITS;
 use crate::conf::{CLUSTER_CONF_FILE, Source};
@@ -194,11 +194,6 @@ impl Configuration {
         self.settings.as_ref()?;
         Ok(self.start_settings().pending_restart())
     }
-}
-
-/// PostgreSQL passes the bytes of a configuration file on as they are.
-fn lossy(row: &Row, column: usize) -> Result<String, Error> {
-    row.try_get(column).map(|LossyText(text)| text)
 }
 
 fn line(row: &Row) -> Result<Source, Error> {

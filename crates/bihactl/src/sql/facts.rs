@@ -7,7 +7,7 @@ use biha_core::{Diagnostic, Millis, failure};
 use tokio_postgres::{Error, Row};
 
 use super::health::{self, Health};
-use super::lossy_text::LossyText;
+use super::lossy_text::lossy;
 use super::optional::{Answer, call, first, first_line, one, rows, why};
 
 use super::{Client, ClusterView, Configuration, READING, read_view};
@@ -87,6 +87,8 @@ pub struct Versions {
     pub objects: String,
     /// That of the installed biha.
     pub installed: String,
+    /// That of the loaded library; `None` if the server runs without biha, or with a version before 0.7.0.
+    pub running: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -146,11 +148,7 @@ impl ServerFacts {
                 .map(BTreeMap::from_iter),
             unreadable_files: unreadable_files(client),
             collations: rows(client, COLLATIONS, |row| {
-                Ok(Collation {
-                    database: row.try_get::<_, LossyText>(0)?.0,
-                    recorded: row.try_get(1)?,
-                    actual: row.try_get(2)?,
-                })
+                Ok(Collation { database: lossy(row, 0)?, recorded: row.try_get(1)?, actual: row.try_get(2)? })
             }),
             extensions: rows(client, EXTENSIONS, |row| row.try_get(0)).map(BTreeSet::from_iter),
             slots: slots(client),
@@ -170,10 +168,13 @@ const TIMELINES_LEFT_OUT: &str = "\
 SELECT count(*) FROM pg_ls_waldir()
 WHERE name LIKE '%.history' AND size <= 30 AND modification > now() - interval '7 days'";
 const CLOCK: &str = "SELECT extract(epoch FROM clock_timestamp())::float8";
+/// Of the supported libraries, only that of 0.7.0 does not tell its version.
 const VERSIONS: &str = "\
 SELECT current_setting('server_version_num')::int, split_part(current_setting('server_version'), ' ', 1),
        (SELECT extversion FROM pg_extension WHERE extname = 'biha'),
-       (SELECT default_version::text FROM pg_available_extensions WHERE name = 'biha')";
+       (SELECT default_version::text FROM pg_available_extensions WHERE name = 'biha'),
+       CASE WHEN current_setting('biha.replaced_data_bytes', true) IS NOT NULL
+            THEN coalesce(current_setting('biha.version', true), '0.7.0') END";
 const CONFIGURATION_ERRORS: &str =
     "SELECT concat(file || ', ', 'line ' || nullif(line, 0) || ': ', error) FROM biha.configuration_errors()";
 /// A background worker has its own name as its type.
@@ -209,7 +210,7 @@ const CLOCK_QUESTIONS: usize = 3;
 /// The trial start decides, if the user may make one. PostgreSQL's views also mark lines with which the server starts, but they name all
 /// errors, and not only the first.
 fn configuration_errors(client: &mut Client) -> Answer<Vec<String>> {
-    let marked = call(client, "biha.configuration_errors()", CONFIGURATION_ERRORS, |row| row.try_get(0))?;
+    let marked = call(client, "biha.configuration_errors()", CONFIGURATION_ERRORS, |row| lossy(row, 0))?;
     if require_role(client, MANAGERS).is_err() {
         return Ok(marked);
     }
@@ -288,11 +289,12 @@ fn versions(row: &Row) -> Result<Versions, Error> {
         postgresql: row.try_get(1)?,
         objects: row.try_get(2)?,
         installed: row.try_get(3)?,
+        running: row.try_get(4)?,
     })
 }
 
 fn setting(row: &Row) -> Result<(String, String, bool), Error> {
-    Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?))
+    Ok((row.try_get(0)?, lossy(row, 1)?, row.try_get(2)?))
 }
 
 fn settings(rows: Vec<(String, String, bool)>) -> Settings {

@@ -1,7 +1,8 @@
-//! Text from shared catalogs, which has the encoding of whichever database it was entered in.
+//! Text that may have any encoding: that of shared catalogs, and that of configuration files.
 
 use std::error::Error;
 
+use tokio_postgres::Row;
 use tokio_postgres::types::{FromSql, Type};
 
 /// A text column in which bytes that are not valid UTF-8 are replaced.
@@ -15,4 +16,9 @@ impl FromSql<'_> for LossyText {
     fn accepts(column: &Type) -> bool {
         <String as FromSql>::accepts(column)
     }
+}
+
+/// A column as [`LossyText`].
+pub(super) fn lossy(row: &Row, column: usize) -> Result<String, tokio_postgres::Error> {
+    row.try_get(column).map(|LossyText(text)| text)
 }

@@ -103,8 +103,12 @@ fn one_command_upgrades_a_cluster_of_0_7_0() {
         cluster.bihactl = find_bihactl()?;
         bihactl(cluster, &["status", &format!("--wait={}", LONG_ENOUGH.as_secs())])?;
         let said = bihactl(cluster, &["doctor"])?;
-        ensure!(said.contains("ALTER EXTENSION biha UPDATE") && !said.contains("ERROR"), "{said}");
+        ensure!(said.matches("it runs biha 0.7.0").count() == 3, "{said}");
+        ensure!(!said.contains("ALTER EXTENSION") && !said.contains("ERROR"), "{said}");
         rolling_restart(cluster)?;
+        bihactl(cluster, &["status", &format!("--wait={}", LONG_ENOUGH.as_secs())])?;
+        let said = bihactl(cluster, &["doctor"])?;
+        ensure!(said.contains("ALTER EXTENSION biha UPDATE") && !said.contains("it runs biha"), "{said}");
         for node in cluster.nodes() {
             ensure!(has_loaded_current(node)?, "node {} does not have the new release", node.id);
         }

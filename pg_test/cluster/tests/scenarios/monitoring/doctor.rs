@@ -490,3 +490,18 @@ fn the_advice_on_settings_needs_no_restart() {
         follower.expect_postmaster(postmaster)
     });
 }
+
+#[test]
+fn a_value_in_another_encoding_hides_no_fault() {
+    run(test_name!(), Cluster::builder().nodes(1), &[], |cluster, _| {
+        let node = cluster.leader()?;
+        ensure!(node.biha_value("SHOW server_encoding")? == "UTF8", "the value would be valid");
+        let mut file = std::fs::File::options().append(true).open(node.data.join("postgresql.conf"))?;
+        std::io::Write::write_all(&mut file, b"bonjour_name = 'M\xfcnchen'\nfsync = off\n")?;
+        node.restart(StopMode::Fast)?;
+        cluster.settle()?;
+        let said = doctor(cluster, node, &["-D", &node.data.to_string_lossy()])?;
+        ensure!(said.code == Some(1) && said.text.contains("fsync is off"), "{}", said.text);
+        Ok(())
+    });
+}

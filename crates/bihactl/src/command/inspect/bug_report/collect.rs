@@ -19,7 +19,7 @@ use crate::host::datadir::{self, DataDir};
 use crate::host::tools::{self, Show, Tools};
 use crate::local_server::LocalServer;
 use crate::sql::responsive::Dialer;
-use crate::sql::{Client, Login, health, read_view};
+use crate::sql::{Client, Login, LossyText, health, read_view};
 use crate::terminal::render;
 
 pub const SERVER_LOG: &str = "server.log";
@@ -180,7 +180,7 @@ impl Collected {
 
 fn rows(client: &mut Client, query: &str) -> Result<Vec<Value>> {
     let rows = client.query(&format!("SELECT to_json(answer)::text FROM ({query}) answer"), &[])?;
-    rows.iter().map(|row| Ok(serde_json::from_str(row.try_get(0)?)?)).collect()
+    rows.iter().map(|row| Ok(serde_json::from_str(&row.try_get::<_, LossyText>(0)?.0)?)).collect()
 }
 
 fn remote_tail(client: &mut Client, path: &str) -> Result<Option<String>> {

@@ -77,6 +77,7 @@ fn judge_configuration(errors: &[String]) -> Judged {
 
 pub(super) fn biha_version(subject: &Subject<'_>) -> Answer<Judged> {
     let own = subject.facts.versions.as_ref()?;
+    let running = own.running.as_deref().ok_or("the server does not run biha 0.7.0 or later")?;
     let all = subject
         .cluster
         .answering()
@@ -85,11 +86,12 @@ pub(super) fn biha_version(subject: &Subject<'_>) -> Answer<Judged> {
     let leads = subject.cluster.leader().is_ok_and(|(leader, _)| leader.id == subject.node.id);
     // The SQL objects are replicated, so it is enough to check the leader's.
     let objects = leads.then_some(own.objects.as_str());
-    Ok(judge_biha(&own.installed, objects, newest))
+    Ok(judge_biha(running, &own.installed, objects, newest))
 }
 
-fn judge_biha(installed: &str, objects: Option<&str>, newest: Option<(i32, &str)>) -> Judged {
-    let mut judged = Judged::seen(installed);
+/// Names only the next step of an upgrade. For example, the update of the SQL objects fails until the leader has been restarted.
+fn judge_biha(running: &str, installed: &str, objects: Option<&str>, newest: Option<(i32, &str)>) -> Judged {
+    let mut judged = Judged::seen(running);
     if let Some((node, newest)) = newest.filter(|(_, newest)| is_older(installed, newest)) {
         judged.warn(
             Code::VersionOutdated,
@@ -98,6 +100,12 @@ fn judge_biha(installed: &str, objects: Option<&str>, newest: Option<(i32, &str)
                 "A failover would change the leader's version. Install {newest} here, too; then: {}",
                 bihactl("restart --rolling")
             ),
+        );
+    } else if running != installed {
+        judged.warn(
+            Code::VersionOutdated,
+            format!("it runs biha {running}, but {installed} is installed"),
+            format!("The server loads that version at its next restart: {}", bihactl("restart --rolling")),
         );
     } else if let Some(objects) = objects.filter(|objects| is_older(objects, installed)) {
         judged.warn(
@@ -267,7 +275,7 @@ mod tests {
 
     #[test]
     fn versions_are_compared_as_numbers() {
-        let of = |installed, objects, newest| judge_biha(installed, objects, Some((2, newest)));
+        let of = |installed, objects, newest| judge_biha(installed, installed, objects, Some((2, newest)));
         assert_eq!(of("0.10.0", Some("0.10.0"), "0.9.0").problems, []);
         let judged = of("0.9.0", Some("0.9.0"), "0.10.0");
         assert_eq!(judged.problems[0].detail, "biha 0.9.0 is installed, and 0.10.0 on node 2");
