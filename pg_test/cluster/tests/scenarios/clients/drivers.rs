@@ -261,6 +261,9 @@ fn every_driver_writes_again_after_each_fault() {
         "FATAL:  pg_hba.conf rejects connection",
         "pgx tries a read-only node again without TLS",
     ));
+    for line in ["refuses clients while it has no quorum", "cannot confirm that it is still the leader"] {
+        expected.push(expect(line, "the drivers still reach the partitioned leader"));
+    }
     require(Need::External("drivers".into()));
     run(test_name!(), builder, &expected, |cluster, figures| {
         prepare(cluster)?;
