@@ -66,6 +66,6 @@ pub fn idle_cpu(times: usize, wanted: impl Fn(&str) -> bool) -> Result<Vec<Figur
     Ok(vec![
         figure("biha", "ms a minute", Target::Reference, biha),
         figure("plain", "ms a minute", Target::Reference, plain),
-        figure("relative to plain", "times", Target::AtMost(5.0), ratios),
+        figure("relative to plain", "times", Target::AtMost(4.0), ratios),
     ])
 }
